@@ -1,11 +1,11 @@
 //! The interface between the API and the daemon. Tests substitute a fake.
 
-use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::errors::ApiError;
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::daemon::backup::Backups;
 use crate::daemon::diagnosis::Diagnosis;

@@ -4,13 +4,13 @@
 //! and a manager asks only the nodes of such tasks. A node that does not
 //! respond delays a response by at most [`TIMEOUT`], and its tasks show no progress.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use smol::LocalExecutor;
 
 use super::engine::Engine;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::daemon::handle::View;
 use crate::daemon::rpc::RpcClient;

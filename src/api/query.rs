@@ -1,9 +1,8 @@
 //! Parses URL paths and queries: percent-encoding, parameters, and Docker's booleans and filters.
 //! No I/O.
 
-use std::collections::BTreeMap;
-
 use super::errors::ApiError;
+use crate::base::collections::BTreeMap;
 
 /// Maximum number of query parameters.
 const PARAMETERS_MAX: usize = 64;

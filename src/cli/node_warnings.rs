@@ -3,7 +3,6 @@
 //! Warnings are never stored: each node computes them when a manager forwards the request. Nothing
 //! here makes a command fail, and all requests of a command share one deadline.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::client::Client;
@@ -12,6 +11,7 @@ use super::client::query::Filters;
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
 use crate::cli::json;
 use crate::cli::text::ellipsis;

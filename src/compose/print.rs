@@ -1,10 +1,10 @@
 //! Prints a project as YAML or JSON that loads again to the same project.
 
-use std::collections::BTreeSet;
 use std::mem::ManuallyDrop;
 
 use super::node::{Node, Value};
 use super::project::Project;
+use crate::base::collections::BTreeSet;
 
 /// YAML allows no longer key without a `?` before it.
 const IMPLICIT_KEY_BYTES_MAX: usize = 1000;

@@ -1,10 +1,10 @@
 //! The result of loading Compose files, and the loader's access to the file system.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::node::Node;
+use crate::base::collections::BTreeMap;
 
 /// Reads the files that a project refers to.
 pub trait Files {

@@ -4,7 +4,6 @@
 //! responds or a timeout expires. The channel to the event loop is bounded; a request fails as busy
 //! when it is full.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -12,6 +11,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
+
+use crate::base::collections::BTreeSet;
 
 pub use super::error::RequestError;
 use super::error::{BUSY, Responder};

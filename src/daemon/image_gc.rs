@@ -4,13 +4,13 @@
 //! the writing thread when a write would use the reserve. That write then continues, so even a load
 //! from a stream needs no second attempt.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::handle::{Handle, Shared, SwarmState};
 use super::host::Host;
 use super::storage::records;
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::host::images::{ErrorKind, InUse, Removed};
 use crate::logic::image_gc::{self, Kept, Plan, Situation, TaskUse};

@@ -1,6 +1,5 @@
 //! Collects information about the host for the node's description.
 
-use std::collections::BTreeSet;
 use std::fs::FileType;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
@@ -9,6 +8,7 @@ use std::sync::Once;
 use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
 
+use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::daemon::options::Options;
 use crate::host::images;

@@ -1,8 +1,8 @@
 //! Measures creating, scheduling and addressing a service's tasks on 1,000 nodes.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use skep::base::collections::BTreeMap;
 use skep::base::id::{ClusterId, NetworkId, NodeId, ServiceId};
 use skep::base::rng::Rng;
 use skep::base::time::{Now, Span, Time, Wall};

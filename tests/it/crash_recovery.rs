@@ -1,9 +1,9 @@
 //! Tests of recovery from daemon crashes, reboots and a full disk.
 
-use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use skep::base::collections::BTreeMap;
 use skep::base::rng::Rng;
 
 use crate::budgets::{rounds, time_budget};

@@ -1,8 +1,7 @@
 //! Fault plans. A plan depends only on the seed, so faults can be omitted without changing the
 //! rest.
 
-use std::collections::BTreeMap;
-
+use skep::base::collections::BTreeMap;
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time, Wall};
 use skep::logic::raft::io::Body;

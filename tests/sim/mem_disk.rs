@@ -5,11 +5,11 @@
 //! disk, any subset of the unsynced sectors may survive.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use skep::base::collections::BTreeMap;
 use skep::base::rng::Rng;
 use skep::host::disk::Disk;
 

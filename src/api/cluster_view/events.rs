@@ -7,7 +7,7 @@
 //! The running containers of a node get `die` when it goes down. They get `start` when its stream
 //! reconnects, so that the client inspects them again. All times are from the manager's clock.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use smol::LocalExecutor;
 use super::live_nodes;
 use crate::api::Api;
 use crate::api::engine::Engine;
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::daemon::event_log::{EVENTS_MAX, Record};
 use crate::daemon::handle::{SwarmState, View};

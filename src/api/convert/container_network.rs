@@ -1,10 +1,10 @@
 //! Converts a container's networks and ports to Engine API JSON.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::network::mac_address;
 use super::service;
+use crate::base::collections::BTreeMap;
 use crate::daemon::exports::Container;
 use crate::model::compose_labels::{EXPOSE, parse_ports};
 use crate::model::engine::container::{

@@ -1,7 +1,6 @@
 //! Converts images to Engine API JSON.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::daemon::exports::{BuildStep, Distribution, ImageRecord, PullEvent, Removed};
 use crate::model::engine::container_spec::HealthConfig;
 use crate::model::engine::image as json;

@@ -1,8 +1,7 @@
 //! Converts networks to Engine API JSON.
 
-use std::collections::BTreeMap;
-
 use super::as_written;
+use crate::base::collections::BTreeMap;
 use crate::base::id::NetworkId;
 use crate::daemon::handle::View;
 use crate::model::engine::{Driver, Labels, Version};

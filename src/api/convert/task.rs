@@ -1,9 +1,9 @@
 //! Converts tasks to Engine API JSON.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::api::version::API_VERSION;
+use crate::base::collections::BTreeMap;
 use crate::base::id::ServiceId;
 use crate::daemon::handle::View;
 use crate::model::engine::Version;

@@ -22,7 +22,6 @@ mod transfer;
 mod upstream;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -36,6 +35,8 @@ use std::time::{Duration, Instant};
 use async_io::{Async, Timer};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use smol::{LocalExecutor, Task};
+
+use crate::base::collections::BTreeMap;
 
 pub(super) use connection::timeout_at;
 pub(crate) use head::{CLUSTER_VIEW_HEADER, CONNECTION_HEADER};

@@ -1,13 +1,12 @@
 //! `GET /system/df`: the disk space of this node's images, containers and volumes.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{container, volume};
 use crate::api::convert::{self, int};
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::daemon::exports::ImageRecord;
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::disk_usage::DiskUsage;

@@ -1,7 +1,6 @@
 //! Image endpoints for this node: list, inspect, history, tag, pull, load, remove, prune and
 //! registry lookup.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,6 +13,7 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
+use crate::base::collections::BTreeSet;
 use crate::daemon::exports::{
     ErrorKind, ImageError, ImageRecord, InUse, LoadedName, Platform, PullEvent, Removed, TaskUse,
 };

@@ -6,7 +6,6 @@
 //! at the end with swarm's message or, when following, immediately as a log line of the affected
 //! tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +18,7 @@ use crate::api::errors::ApiError;
 use crate::api::query::Query;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::daemon::executor::logs::LinesNext;
 use crate::daemon::handle::{RequestError, View};

@@ -9,7 +9,6 @@
 //! raises `ForceUpdate` if one does not. skep's CLI reports a failed registry lookup
 //! in the query parameter `imageLookup`; for Docker's client, see `api::failed_lookups`.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::api::Api;
@@ -17,6 +16,7 @@ use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, TaskId};
 use crate::daemon::exports::loaded_tags::{self, Choice};
 use crate::daemon::exports::{Distribution, ImageCopy, ImageRecord};

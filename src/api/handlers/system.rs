@@ -1,7 +1,5 @@
 //! System endpoints: `_ping`, `version`, `info`, `shutdown`.
 
-use std::collections::BTreeMap;
-
 use super::container;
 use crate::api::convert;
 use crate::api::engine::Engine;
@@ -9,6 +7,7 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::api::version::{API_VERSION, API_VERSION_MIN};
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::daemon::exports::volume_usage::problems;
 use crate::daemon::handle::NodeAddresses;

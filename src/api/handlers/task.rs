@@ -1,6 +1,5 @@
 //! Task endpoints: list and inspect.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{node, service};
@@ -11,6 +10,7 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::query::Filters;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ServiceId};
 use crate::daemon::handle::View;
 use crate::model::service::Service;

@@ -1,12 +1,11 @@
 //! Volume endpoints for this node: list, inspect, create, remove, prune.
 
-use std::collections::BTreeSet;
-
 use super::prune::{self, PruneFilter};
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
+use crate::base::collections::BTreeSet;
 use crate::daemon::exports::{Volume, volume_usage};
 use crate::daemon::handle::{RequestError, SwarmState};
 use crate::model::engine::volume as json;

@@ -1,9 +1,9 @@
 //! The metrics that every node reports about itself and its tasks.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::text::{Exposition, seconds};
+use crate::base::collections::BTreeMap;
 use crate::base::time::Wall;
 use crate::daemon::handle::SwarmState;
 use crate::model::engine::usage::{ContainerUsage, NodeUsage};

@@ -5,11 +5,10 @@
 //! (`images`, `ls`/`list`), and passes everything after IMAGE to the container. Values are
 //! validated here so that errors name the flag as Docker does; argh only sees valid input.
 
-use std::collections::BTreeMap;
-
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind, Optionality};
 
 use super::unsupported;
+use crate::base::collections::BTreeMap;
 use crate::base::nearest;
 use crate::cli::manual;
 use crate::cli::parse;

@@ -1,9 +1,8 @@
 //! Asks nodes what they have at host paths and in volumes.
 
-use std::collections::BTreeMap;
-
 use super::nodes::{NodeClient, request_all};
 use super::{Client, encode};
+use crate::base::collections::BTreeMap;
 use crate::cli::error::CliError;
 use crate::model::engine::node::Node;
 use crate::model::engine::swarm::Swarm;

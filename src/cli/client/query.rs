@@ -1,8 +1,7 @@
 //! Engine API filters, and the lookup of the node `self`.
 
-use std::collections::BTreeMap;
-
 use super::{Client, encode};
+use crate::base::collections::BTreeMap;
 use crate::cli::error::CliError;
 use crate::cli::parse::value::Filter;
 use crate::model::engine::system::Info;

@@ -1,7 +1,6 @@
 //! Warns when a command leaves the swarm with exactly two managers.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;

@@ -1,7 +1,6 @@
 //! The table of tasks: `service ps` and `node ps`.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::cli::client::{Client, encode};
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::table::natural_cmp;

@@ -1,7 +1,6 @@
 //! Formats the progress of the image pulls that tasks wait for, for attached commands.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::escape;
 use crate::model::engine::task::{PullStatus, Task};
 

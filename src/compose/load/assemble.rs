@@ -1,6 +1,5 @@
 //! Combines a project's files into one tree: merges them in order and resolves `include`.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::document::Document;
@@ -12,6 +11,7 @@ use super::reader::{Reader, Source};
 use super::session::Session;
 use super::yaml::{self, Yaml};
 use super::{limits, schema};
+use crate::base::collections::BTreeMap;
 use crate::compose::node::{Location, Node, Value};
 
 /// The top-level keys whose entries `include` imports.

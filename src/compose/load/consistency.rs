@@ -1,8 +1,7 @@
 //! Checks the rules that involve several keys: references, dependency cycles and conflicts.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::session::Session;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::node::{Node, Value};
 
 /// The top-level keys whose entries services refer to, with the name of one entry.

@@ -2,13 +2,13 @@
 //!
 //! An invalid value stays in the tree, so that later steps do not also report it as missing.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
 use super::kind::{self, Field, Kind, Parse};
 use super::ports::without_brackets;
 use super::session::{KeyPath, Session, Size};
 use super::{command, limits, schema};
+use crate::base::collections::BTreeMap;
 use crate::compose::node::{Location, Node, Value};
 
 const SCALAR: &str = "a single value";

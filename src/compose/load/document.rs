@@ -1,13 +1,12 @@
 //! Turns one parsed YAML document into interpolated nodes in long syntax.
 
-use std::collections::BTreeMap;
-
 use super::convert;
 use super::environment::Environment;
 use super::interpolate::interpolate;
 use super::reader::Source;
 use super::session::{KeyPath, Session, Size};
 use super::yaml::{Content, MergeTag, Yaml};
+use crate::base::collections::BTreeMap;
 use crate::compose::node::{Node, Value};
 
 /// One YAML document of a Compose file.

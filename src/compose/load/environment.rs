@@ -1,11 +1,11 @@
 //! The variables for interpolation, and the `environment` and `labels` that services read from files.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::dotenv::{self, Format};
 use super::reader::{Reader, Source};
 use super::session::{Session, Size};
+use crate::base::collections::BTreeMap;
 use crate::compose::node::{Node, Value};
 
 /// Variables in layers. An included project adds a layer below those of the including one.

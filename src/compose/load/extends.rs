@@ -1,6 +1,5 @@
 //! Resolves `extends`: merges each service into a copy of the service that it extends.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::assemble::{ParsedFile, apply};
@@ -11,6 +10,7 @@ use super::paths::directory_of;
 use super::reader::{Reader, Source};
 use super::session::{Session, Size};
 use super::{limits, schema};
+use crate::base::collections::BTreeMap;
 use crate::compose::node::{Location, Node, Value};
 
 /// The services of one file.

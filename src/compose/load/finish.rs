@@ -1,13 +1,12 @@
 //! Applies the rules of the schema that need the merged project: removes duplicates and empty
 //! values, fills in defaults, and checks for required keys.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::mem::take;
 
 use super::kind::{self, Field, IfAbsent, Kind};
 use super::schema;
 use super::session::{KeyPath, Session};
+use crate::base::collections::{BTreeMap, Entry};
 use crate::compose::node::{Node, Value};
 
 pub(super) fn finish(root: &mut Node, session: &mut Session) {
@@ -66,7 +65,7 @@ impl Finisher<'_> {
         let mut positions = BTreeMap::new();
         for item in take(items) {
             match key(&item).map(|key| positions.entry(key)) {
-                Some(Entry::Occupied(position)) => items[*position.get()] = item,
+                Some(Entry::Occupied(position)) => items[*position] = item,
                 Some(Entry::Vacant(position)) => {
                     position.insert(items.len());
                     items.push(item);

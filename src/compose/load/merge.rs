@@ -1,8 +1,7 @@
 //! Merges a later file into an earlier one, and a service into the one that it extends.
 
-use std::collections::btree_map::Entry;
-
 use super::kind::Kind;
+use crate::base::collections::Entry;
 use crate::compose::node::{Node, Value};
 
 /// Removes the key at `path`, as `!reset` and `!override` require.
@@ -25,12 +24,10 @@ pub(super) fn merge(base: &mut Node, later: Node, kind: Kind) {
                 let is_logging = key == "logging";
                 match base.entry(key) {
                     Entry::Vacant(entry) => drop(entry.insert(later)),
-                    Entry::Occupied(mut entry)
-                        if is_logging && drivers_differ(entry.get(), &later) =>
-                    {
-                        entry.insert(later);
+                    Entry::Occupied(entry) if is_logging && drivers_differ(entry, &later) => {
+                        *entry = later;
                     }
-                    Entry::Occupied(entry) => merge(entry.into_mut(), later, kind),
+                    Entry::Occupied(entry) => merge(entry, later, kind),
                 }
             }
         }

@@ -35,11 +35,12 @@ mod short;
 mod tests;
 mod yaml;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use assemble::{Assembler, ParsedFile};
 use discover::Inputs;
+
+use crate::base::collections::{BTreeMap, BTreeSet};
 pub(crate) use discover::STANDARD_INPUT;
 use environment::Environment;
 use reader::Reader;

@@ -1,9 +1,8 @@
 //! Makes explicit what the merged files imply: names, the default network and dependencies.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::session::Session;
 use super::short::mapping;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::node::{Node, Value};
 
 /// Removes the services that are in no active profile, and returns them.

@@ -1,6 +1,5 @@
 //! Reads and decodes each file once, within the limits.
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -8,6 +7,7 @@ use std::rc::Rc;
 use super::limits;
 use super::paths::clean;
 use super::session::{Session, Size};
+use crate::base::collections::BTreeMap;
 use crate::base::text_file::{self, InvalidText};
 use crate::compose::node::Location;
 use crate::compose::project::Files;

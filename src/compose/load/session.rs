@@ -1,8 +1,7 @@
 //! The state that all loading steps share: the diagnostics, and the size of the project so far.
 
-use std::collections::BTreeSet;
-
 use super::limits;
+use crate::base::collections::BTreeSet;
 use crate::base::nearest::nearest;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::node::{Location, Node, Value};

@@ -1,6 +1,5 @@
 //! Parses YAML into a tree in which aliases and merge keys are resolved.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
@@ -8,6 +7,7 @@ use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
 use super::limits;
 use super::reader::Source;
 use super::session::{Session, Size};
+use crate::base::collections::BTreeMap;
 
 /// A value and the line of its key or list item. Aliases share their target.
 #[derive(Clone, Debug)]

@@ -1,9 +1,9 @@
 //! Typed access to a project's values that records which keys were read.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use crate::base::collections::BTreeSet;
 use crate::base::duration::parse_positive_duration;
 use crate::base::units::{parse_cpus, parse_ram};
 use crate::compose::diagnostic::Diagnostics;

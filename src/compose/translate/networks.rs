@@ -1,9 +1,8 @@
 //! Networks, a service's names on them, and its published ports.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::Scope;
 use super::field::Field;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::stack::Network;
 use crate::model::engine::network::{Ipam, IpamConfig, NetworkCreate};
 use crate::model::engine::service::PortConfig;

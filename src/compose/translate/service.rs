@@ -1,9 +1,8 @@
 //! Assembles the spec of each service, and its dependencies.
 
-use std::collections::BTreeSet;
-
 use super::field::Field;
 use super::{Scope, container, defaults, deploy, mounts, networks, payloads};
+use crate::base::collections::BTreeSet;
 use crate::compose::stack::{Condition, Defaults, Dependency, LABEL_IMAGE, ResolveImage, Service};
 use crate::model::engine::Driver;
 use crate::model::engine::service::{EndpointSpec, ServiceSpec};

@@ -194,7 +194,7 @@ mod tests {
             assert_eq!(TaskId::new(id).successor(n).to_string(), successor, "{id} {n}");
         }
         let ids = [0, 1, 2, 1 << 64, 1 << 127, u128::MAX];
-        let all: std::collections::BTreeSet<TaskId> = ids
+        let all: crate::base::collections::BTreeSet<TaskId> = ids
             .into_iter()
             .map(TaskId::new)
             .flat_map(|id| [id, id.successor(0), id.successor(1), id.successor(0).successor(0)])

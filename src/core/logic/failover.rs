@@ -6,8 +6,7 @@
 //!
 //! Only the leader keeps this state, in memory. A new leader treats every failure as the first.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 

@@ -7,8 +7,7 @@
 //! The kernel of an outbound-only worker cannot be probed, so it is assumed to respond. Such a
 //! worker survives a restart of its daemon or a new NAT mapping, but its loss takes longer to detect.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::model::dispatcher::HEARTBEAT_MIN;

@@ -1,7 +1,6 @@
 //! Test fixtures for the `logic` modules.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::{
     ClusterId, ConfigId, NetworkId, NodeId, ResourceId, SecretId, ServiceId, TaskId,
 };

@@ -4,8 +4,7 @@
 //! node states, and notifies the leader before the daemon stops. While this node's manager is the
 //! leader there is no session, and the worker receives its inputs directly.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::logic::manager::Manager;

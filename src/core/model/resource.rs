@@ -1,11 +1,10 @@
 //! Opaque resources that the store holds, and generic resources that the scheduler counts.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use super::object::Meta;
 use super::service::Labels;
+use crate::base::collections::BTreeMap;
 use crate::base::id::ResourceId;
 
 /// Maximum size of a resource's payload.

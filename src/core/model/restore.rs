@@ -1,10 +1,9 @@
 //! The record of a restore from a backup, which tracks the nodes that have yet to reconnect.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use super::encoding::wire::{self, Kind, WireError};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 
 /// Starts the update message of a held service. Any update of the service clears that message.

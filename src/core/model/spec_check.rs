@@ -3,8 +3,6 @@
 //! Error messages match swarmkit's (`manager/controlapi/service.go`), because clients match on
 //! them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use super::image::reference::Reference;
@@ -17,6 +15,7 @@ use super::service::{
 };
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
+use crate::base::collections::{BTreeMap, BTreeSet};
 
 /// Smallest CPU limit or reservation: 0.001 of a CPU.
 pub(crate) const NANO_CPUS_MIN: u64 = 1_000_000;

@@ -1,8 +1,6 @@
 //! Named volumes as the cluster knows them: their options, and the nodes that hold their data. A
 //! claimed bind source has the same record as a volume, with its path as the name.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use super::encoding::schema::{Advisory, Since};
@@ -10,6 +8,7 @@ use super::encoding::wire;
 use super::encoding::wire::{Kind, WireError};
 use super::service::Labels;
 use super::volume_copy::{ClaimedCopy, Stamp};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, TaskId};
 
 /// With the value `false`, this volume label of a mount lets the task move without its data.

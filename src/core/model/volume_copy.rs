@@ -7,9 +7,9 @@
 //! A node also reports the IDs of the copies that the user removed or replaced. That is how the
 //! leader distinguishes a choice from a loss.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
+
+use crate::base::collections::BTreeMap;
 
 /// The feature level from which claims name a copy, and cover bind mounts.
 pub const LEVEL: u32 = 7;

@@ -6,8 +6,7 @@
 //! later authenticates with its certificate. Lookups stop once all nodes are alive, until the next
 //! start.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::base::time::{Span, Time};
 
 /// Delay before the first lookup. Nodes that kept their address are found by then.

@@ -20,7 +20,6 @@ mod hostnames;
 mod keys;
 mod memory;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -30,6 +29,7 @@ use self::beacons::BeaconSchedule;
 pub(crate) use self::beacons::LeaderContact;
 use self::hostnames::HostnameLookups;
 use self::keys::{Keyring, key_id};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};

@@ -7,13 +7,13 @@
 
 pub(crate) mod wait;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
 
 use self::wait::Waiter;
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::rng::Rng;

@@ -1,9 +1,9 @@
 //! Collects what `inspect` shows of a container beyond the worker's state.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::health::from_image_healthcheck;
+use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::base::time::Wall;
 use crate::daemon::host::Host;

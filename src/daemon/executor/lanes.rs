@@ -10,8 +10,9 @@
 //! This module spawns no threads. The worker has at most one action per task in flight, so the
 //! queues are bounded by the number of tasks.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 
 /// Maximum concurrent container creations. Unpacking an image saturates a small core.

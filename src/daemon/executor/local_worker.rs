@@ -2,7 +2,7 @@
 //!
 //! It needs neither credentials nor the Raft log, so a locked manager runs it too.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::ExecutorEvent;
@@ -10,6 +10,7 @@ use super::actions::{ActionRunner, RecoveredTasks};
 use super::host_settings::WatchGuard;
 use super::pool::ActionPool;
 use super::proxy_client::ProxyClient;
+use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};

@@ -2,12 +2,12 @@
 //!
 //! Each awaited mount point has one thread, which sleeps until the kernel's mount table changes.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use super::ExecutorEvent;
+use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::daemon::sink::Sink;
 use crate::host::os::mount_table;

@@ -4,11 +4,12 @@
 //! a stalled SD card can block stopping or starting a container. Health check probes run outside
 //! those queues.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::ExecutorEvent;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 use crate::base::time::Time;
 use crate::daemon::executor::actions::{ActionResult, ActionRunner, Work};

@@ -7,7 +7,6 @@
 //! exponential backoff or when a new one arrives. A proxy that exits soon after starting is
 //! restarted with the same backoff.
 
-use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -18,6 +17,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::ExecutorEvent;
 use super::shared_ports::SharedPorts;
+use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::daemon::sink::Sink;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};

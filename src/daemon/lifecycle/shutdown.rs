@@ -10,7 +10,6 @@
 //! restarting only the unit has no such effect. Deciding on SIGTERM in the daemon would not work
 //! without systemd, and a separate shutdown unit would need ordering against both existing units.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +17,7 @@ use async_channel::Receiver;
 use async_io::Timer;
 use smol::future::or;
 
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::daemon::event::Event;

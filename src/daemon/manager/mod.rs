@@ -5,9 +5,10 @@ pub(crate) mod init;
 pub(crate) mod proposals;
 pub(crate) mod quorum;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Now, Span, Time};

@@ -4,12 +4,12 @@
 //! request id, and is retried while there is no leader. A leader change therefore causes a delay
 //! and not an error.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use async_channel::Sender;
 
 use super::{LocalManager, quorum};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::rng::Rng;

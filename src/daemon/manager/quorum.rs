@@ -1,7 +1,6 @@
 //! Explains quorum to users: why a cluster has no leader, and why a manager may not leave.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::error::RequestError;

@@ -1,10 +1,10 @@
 //! The directory shared by the event loop and the RPC thread: manager addresses, the
 //! current leader and unverified hints.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::model::cluster::Fence;

@@ -27,7 +27,6 @@ mod session;
 mod thread;
 mod watch;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -36,6 +35,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender;
+
+use crate::base::collections::BTreeMap;
 
 pub(crate) use self::calls::http::ContainerQuery;
 pub(crate) use self::directory::Hints;

@@ -3,8 +3,9 @@
 //!
 //! Dropping [`LeaderSessions`] closes all sessions, and the workers find the next leader.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::Time;

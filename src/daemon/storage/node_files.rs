@@ -1,12 +1,12 @@
 //! The state files with which a restarted node finds its cluster: manager addresses, gossip keys
 //! and peers, and the virtual IPs of services.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file::{self, StateFileError};

@@ -15,7 +15,6 @@
 //! This module does not decide whether a node is Down, and does not interpret addresses or routes.
 //! Each node is reported once, by its newest live generation.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -26,6 +25,7 @@ use async_channel::Receiver;
 use async_io::Async;
 use nix::sys::socket::SockType;
 
+use crate::base::collections::BTreeMap;
 use crate::base::time::Time;
 use crate::host::net::address;
 use crate::host::os::clock::Clock;

@@ -1,6 +1,5 @@
 //! State shared between the gossip thread and its owner.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,6 +10,7 @@ use super::beacon::{ACCEPTED_MAX, BeaconFilter};
 use super::counters::Counters;
 use super::seal::Keys;
 use super::{Config, Member};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::time::{Span, Time};
 
 /// A longer gap between loop iterations (normally half a second) means the process was suspended or

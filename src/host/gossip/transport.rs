@@ -4,7 +4,6 @@
 //! Invariant: sending and receiving never return an error, because an error from `recv_from` would
 //! terminate the gossip loop. Failed datagrams are counted and dropped.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -20,6 +19,7 @@ use super::filter::{FilteredMessage, MessageFilter};
 use super::session::{DATAGRAM_BYTES_MAX, SessionLayer};
 use super::shared::SharedState;
 use super::{MESSAGE_BYTES_MAX, beacon, wire};
+use crate::base::collections::BTreeMap;
 
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(10);

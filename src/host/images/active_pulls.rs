@@ -1,10 +1,10 @@
 //! The progress of the pulls that this node runs for tasks. It exists only in memory.
 
-use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
 
 use super::pull::PullEvent;
 use super::store::ImageStore;
+use crate::base::collections::BTreeMap;
 use crate::model::engine::task::PullStatus;
 
 /// The running pulls, by the image name in the task's spec. The executor runs one pull per name.

@@ -4,7 +4,6 @@
 //! under the lock, after the leases are read. Container creation takes a lease, writes its
 //! directory and then drops the lease, so one of the two checks always sees it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use std::time::Instant;
 use super::error::{ImageError, Result};
 use super::record::{self, StoredImage};
 use super::store::{ImageStore, Inner, State, TempPath};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::image::digest::Digest;

@@ -1,7 +1,6 @@
 //! What this node can serve to other nodes. No call reads or hashes a blob: the receiver
 //! verifies what it gets.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use super::platform::Platform;
 use super::record::Origin;
 use super::store::{ImageStore, not_found};
 use super::variants::Variant;
+use crate::base::collections::BTreeMap;
 use crate::model::image::digest::Digest;
 
 /// An image whose root document is stored on this node.

@@ -1,7 +1,6 @@
 //! Unpacked layers. Each is built in `tmp`, synced and renamed, so a published layer is always
 //! complete.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
@@ -15,6 +14,7 @@ use super::limits::Limits;
 use super::record::{self, LayerRecord, StoredLayer};
 use super::store::{Claim, Inner, TempPath, ignore_missing, not_found};
 use super::unpack::unpack;
+use crate::base::collections::BTreeSet;
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::image::digest::Digest;

@@ -4,7 +4,6 @@
 //! Docker's `manifest.json` lists one platform per image and has no manifest, so one is generated.
 //! It is used for the images that `index.json` omits or describes differently.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use serde::Serialize;
@@ -17,6 +16,7 @@ use super::manifest::{self, Descriptor, Document, Manifest};
 use super::pull::check_configuration;
 use super::staging::{Archive, blob_name};
 use super::variants::{VARIANTS_MAX, is_linux_image};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::engine::reflect::json_keys;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;

@@ -4,7 +4,6 @@
 //! The blobs of every platform in the archive are stored, so that other nodes can fetch theirs.
 //! Only this node's platform is unpacked.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use super::staging::Archive;
 use super::store::{Claim, ImageStore, Inner, Pins};
 use super::variants::Variant;
 use crate::archive::decompress;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 

@@ -3,14 +3,13 @@
 //! A document's type is determined from its fields; ambiguous documents are rejected. Keys match in
 //! any case, as in Docker: an image that spells `User` as `user` must not run as root.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Value, json};
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::platform::Platform;
 use super::record::{Healthcheck, ImageConfig};
+use crate::base::collections::BTreeMap;
 use crate::model::engine::reflect::json_keys;
 use crate::model::image::digest::Digest;
 

@@ -1,7 +1,6 @@
 //! Pulls an image from other nodes or its registry: first the documents, then the missing layers,
 //! and finally the record and names.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError};
 
@@ -17,6 +16,7 @@ use super::record::{ImageRecord, LayerRecord, Origin, StoredImage};
 use super::registry::Session;
 use super::sources::{PeerCopies, Sources};
 use super::store::{Claim, ImageStore, Inner};
+use crate::base::collections::BTreeMap;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 

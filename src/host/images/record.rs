@@ -3,7 +3,6 @@
 //! `host::disk::state_file` writes and verifies the files. The encoding of the `Stored*` types is
 //! frozen: any change needs a new version.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{ImageError, Result};
 use super::platform::Platform;
+use crate::base::collections::BTreeMap;
 use crate::host::disk::state_file;
 use crate::model::encoding::wire::Kind;
 use crate::model::image::digest::Digest;

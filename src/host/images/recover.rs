@@ -1,7 +1,6 @@
 //! Loads the store's state files at startup and recovers corrupt ones: records from the image's
 //! blobs, names from the backup. An unrecoverable file is renamed and logged.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use super::error::Result;
 use super::manifest::{self, Document};
 use super::record::{self, LayerRecord, StoredImage, StoredNames};
 use super::store::{Inner, State, ignore_missing, not_found};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
 
 impl Inner {

@@ -8,7 +8,6 @@
 //! removal. Earlier releases ignore it. At startup, stale entries are therefore dropped, and missing
 //! ones are derived from the names and records.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use log::{error, warn};
@@ -18,6 +17,7 @@ use super::platform::Platform;
 use super::record::{self, Origin, StoredImage, StoredRoot, StoredRoots};
 use super::store::{Inner, State};
 use super::variants::Variant;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 

@@ -7,7 +7,6 @@
 //! **Invariant:** a damaged blob never arrives complete: its last block is sent only after its
 //! digest has been checked. The files that list the images come last.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -25,6 +24,7 @@ use super::staging::blob_name;
 use super::store::{ImageStore, Inner, Pins, State, not_found};
 use super::variants::Variant;
 use crate::archive::{Kind, header};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 

@@ -1,7 +1,6 @@
 //! Reads an image archive into `tmp`. Entries come in any order, so every file is staged and hashed
 //! before any is interpreted.
 
-use std::collections::BTreeMap;
 use std::io::Read;
 
 use super::blobs::{self, BlobWriter, Staged};
@@ -10,6 +9,7 @@ use super::manifest::Descriptor;
 use super::store::Inner;
 use super::unpack::PATH_BYTES_MAX;
 use crate::archive::{Kind, TarStream, decompress};
+use crate::base::collections::BTreeMap;
 use crate::model::image::digest::Digest;
 
 /// Maximum links followed to resolve an archive file; `docker save` uses one.

@@ -2,7 +2,6 @@
 //!
 //! Images are added by `pull`, `load` and `hello`, and removed by `gc`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -24,6 +23,7 @@ use super::recover::quarantine;
 use super::registry::RegistryConfig;
 use super::roots::Roots;
 use super::unresponsive::Unresponsive;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;

@@ -6,7 +6,6 @@
 //! decompresses, and a second thread hashes the tar stream and writes the files. They allocate only
 //! a few buffers and the list of directory times.
 
-use std::collections::BTreeMap;
 use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -26,6 +25,7 @@ use super::pipe::{PipeReader, pipe};
 use super::writeback::{EarlySync, Writeback};
 use crate::archive::metadata::{Fidelity, Metadata, set_mtime};
 use crate::archive::{Entry, Kind, TarStream, decompress, descriptor_path};
+use crate::base::collections::BTreeMap;
 use crate::host::os::tree::remove_tree;
 use crate::model::image::digest::Digest;
 

@@ -1,6 +1,5 @@
 //! Selects and validates a node's listen and advertise addresses.
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -12,6 +11,7 @@ use nix::sys::socket::{
     sockopt,
 };
 
+use crate::base::collections::BTreeMap;
 use crate::host::netlink::is_floating_label;
 
 /// Default port for node-to-node traffic.

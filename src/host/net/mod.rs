@@ -41,12 +41,13 @@ mod steps;
 mod sysctl;
 mod table;
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, thread};
+
+use crate::base::collections::BTreeSet;
 
 pub use error::NetError;
 pub(crate) use files::NAMESERVERS_DEFAULT;

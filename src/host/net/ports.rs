@@ -12,10 +12,10 @@
 //! Traffic between tasks is not translated, so a server bound to one network stays unreachable from
 //! the others. The table is deleted with the namespace.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use super::{Net, NetError, Result, TaskAddress, TaskNet};
+use crate::base::collections::BTreeSet;
 use crate::model::network::Connectivity;
 use crate::model::service::{Port, Protocol};
 

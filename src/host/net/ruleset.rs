@@ -21,11 +21,11 @@
 //! tasks are local, a conntrack mark diverts the replies, so that the proxy can restore the virtual
 //! IP as their source.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
 use super::names::Names;
+use crate::base::collections::BTreeSet;
 use crate::model::network::{Connectivity, Subnet};
 use crate::model::protocol::tunnel::MESH_PORT;
 

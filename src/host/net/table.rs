@@ -1,7 +1,6 @@
 //! Maintains the nft table and the guard routes, which are `unreachable` routes that cover each
 //! cluster subnet. The whole table can be rebuilt from the kernel's interfaces and routes.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::thread;
@@ -10,6 +9,7 @@ use super::firewall::RuleEvents;
 use super::nft::NftError;
 use super::ruleset::{Elements, NetState, render, render_add, render_remove};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
+use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::host::netlink::{Link, Route, RouteKind, Socket};

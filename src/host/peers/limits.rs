@@ -5,12 +5,12 @@
 //! an old one. At a node's own limit the new connection is closed instead, and the node redials.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_channel::{Receiver, Sender};
 
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::model::protocol::peer::CallOrigin;
 

@@ -1,6 +1,5 @@
 //! The node's trust store: root CAs, removed nodes and demoted managers. Shared by all connections.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use super::authority::role_unit;
 use super::{PkiError, der};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 use crate::model::node::Role;

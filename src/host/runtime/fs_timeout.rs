@@ -3,7 +3,6 @@
 //! The kernel cannot cancel such a call, so it runs on its own thread and the caller stops waiting.
 //! Calls on one path run one at a time, which limits the hung threads to one for each path.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
@@ -11,6 +10,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 
 use super::error::{IoContext, RuntimeError};
+use crate::base::collections::BTreeMap;
 
 /// How long a call may take before it counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,8 +1,8 @@
 //! The plain values from which the runtime creates a container.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::base::time::Span;
 use crate::model::protocol::delivery::TaskFile;

@@ -1,6 +1,5 @@
 //! Validates the user's mounts against this host and converts them to OCI bundle mounts.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +16,7 @@ use super::inputs::ContainerInputs;
 use super::rootdir::RootDir;
 use super::subpath::Subpath;
 use super::volume::Volumes;
+use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
 use crate::host::os::mount_table;
 use crate::model::service::{Labels, Mount, MountKind, Propagation};

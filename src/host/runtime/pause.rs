@@ -8,7 +8,6 @@
 //! A pause never prevents a container from stopping or starting. [`Pause::renew`] reports instead
 //! that the volume may have changed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -23,6 +22,7 @@ use serde_json::Value;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
 use super::{Runtime, volume};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 
 /// How long containers stay paused without a call of [`Pause::renew`].

@@ -1,6 +1,5 @@
 //! Removes a container in reverse order of creation. Tolerates partially created containers.
 
-use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
@@ -12,6 +11,7 @@ use super::overlay::{is_mounted, unmount};
 use super::shim_client::{ShimClient, is_final};
 use super::volume::{self, VolumeUser, is_user};
 use super::{Runtime, SHIM_TIMEOUT, TaskPaths, has_shim};
+use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::disk::{Disk as _, HostDisk, is_full};

@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(copies.load(), desired);
         assert!(!damaged.exists());
         desired.pop_first();
-        desired.first_entry().unwrap().get_mut().data = b"changed"[..].into();
+        desired.values_mut().next().unwrap().data = b"changed"[..].into();
         copies.set(desired.clone());
         copies.flush();
         assert_eq!(SealedCopies::new(&root).load(), desired);

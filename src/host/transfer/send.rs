@@ -1,6 +1,6 @@
 //! The sending side of a pass.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -14,6 +14,7 @@ use super::metadata::{Metadata, kind_of};
 use super::protocol::{Channel, LinkKey, Message, WINDOW_CHUNKS_MAX};
 use super::walk::{Step, Walk};
 use crate::archive::descriptor_path;
+use crate::base::collections::BTreeSet;
 
 /// The most content that is hashed ahead of the responses. The sender waits at this limit.
 const WINDOW_BYTES_MAX: u64 = 4 << 20;

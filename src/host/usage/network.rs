@@ -1,9 +1,9 @@
 //! Reads the interface counters of a container's network namespace.
 
-use std::collections::BTreeMap;
 use std::fs;
 
 use super::kernel_file::{number, read};
+use crate::base::collections::BTreeMap;
 use crate::model::engine::stats::NetworkStats;
 
 /// The counters of the interfaces that `pid` sees. Empty if it uses the host's network, whose

@@ -5,12 +5,12 @@
 //! stops accepting and exits after its last connection. If either dies midway, the other carries
 //! on.
 
-use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
 use super::{Command, Control};
+use crate::base::collections::BTreeMap;
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
 use crate::model::protocol::control::parts::{Reassembler, changes};
 use crate::model::protocol::control::{

@@ -3,10 +3,10 @@
 //! The key is [`QueryKey`], so a response is only served for an identical query. When the cache is
 //! full, the entry that expires first is evicted.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use super::message;
+use crate::base::collections::BTreeMap;
 
 const ENTRIES_MAX: usize = 256;
 

@@ -15,7 +15,7 @@ mod servers;
 mod tests;
 mod upstream;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
@@ -25,6 +25,7 @@ use self::message::{Answer, Parsed, Query};
 use self::names::Names;
 use self::servers::Servers;
 use self::upstream::UpstreamQuery;
+use crate::base::collections::BTreeMap;
 use crate::proxy::context::Context;
 use crate::proxy::slab::{Key, Slab, TimerQueue, earliest};
 

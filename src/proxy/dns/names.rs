@@ -1,9 +1,9 @@
 //! Resolves cluster names from the routing table. A task sees only the names on its own networks.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use super::message::{A, ANY, Answer, PTR, parse_reverse_name};
+use crate::base::collections::BTreeMap;
 use crate::base::id::NetworkId;
 use crate::model::protocol::route::{
     DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NETWORK_NAME_PREFIX, OverlayKey, OverlayRoute,

@@ -1,12 +1,12 @@
 //! Selects upstream DNS servers from the host's or a service's list, and remembers which one last
 //! responded.
 
-use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use super::PORT;
+use crate::base::collections::BTreeMap;
 use crate::host::net::NAMESERVERS_DEFAULT;
 
 /// Maximum servers used from `resolv.conf`, as in the C library.

@@ -1,8 +1,8 @@
 //! Identifies this node's tasks by their addresses. A task has one address on each of its networks.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, TaskId};
 use crate::model::protocol::route::{OverlayRoute, RouteTable};
 

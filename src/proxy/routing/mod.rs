@@ -21,13 +21,13 @@ mod balancer;
 mod local_tasks;
 mod ports;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use self::balancer::Balancer;
 pub(super) use self::balancer::{BackendSlot, Picked};
 use self::local_tasks::LocalTasks;
 use self::ports::{Counters, Port, Ports};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::model::protocol::route::{OverlayKey, OverlayRoute, RouteTable, Source};
 use crate::model::service::Protocol;

@@ -1,12 +1,12 @@
 //! The published ports: their listening sockets, backends and traffic counters.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
 
 use super::balancer::{Balancer, Picked};
+use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::model::protocol::control::{PortError, PortFault, RouteStats};
 use crate::model::protocol::route::{ListenKey, RouteTable, Source};

@@ -6,9 +6,9 @@
 //! Retransmitted SYNs change nothing meanwhile. If the proxy is down or overloaded, the client
 //! retransmits after a second, as for any lost packet.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use crate::base::collections::BTreeMap;
 use crate::proxy::net::injector::Injector;
 use crate::proxy::slab::Key;
 

@@ -20,11 +20,13 @@ mod quota;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddrV4;
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
+
+use crate::base::collections::BTreeMap;
 
 pub(super) use self::flow::Side;
 use self::flow::{Flow, Phase};

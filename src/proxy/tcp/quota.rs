@@ -1,9 +1,9 @@
 //! Limits the flows of each local task to a quarter of the proxy's flow limit, which leaves
 //! capacity for other tasks and for published ports.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use crate::base::collections::BTreeMap;
 use crate::proxy::context::Context;
 
 /// One task may use 1/`SHARE_DIVISOR` of the flow limit, including flows with a held SYN.

@@ -3,10 +3,10 @@
 //! There are at most [`OUTGOING_MAX`] tunnels to a node. Once three quarters are busy, a client
 //! that uses a quarter of them waits behind clients that use fewer.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::pool::OUTGOING_MAX;
+use crate::base::collections::BTreeMap;
 
 /// The number of busy tunnels to a node at which the proxy starts to count streams per client.
 /// Below it, the proxy saves the system call that looks up the client's address.

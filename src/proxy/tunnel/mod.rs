@@ -37,7 +37,7 @@ mod stream;
 mod tests;
 mod tls;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
@@ -50,6 +50,7 @@ use self::pool::QueuedRequest;
 use self::relay::Relay;
 use self::stream::Stream;
 pub(super) use self::stream::{IncomingStream, StreamEvent, StreamStatus};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId};
 use crate::model::protocol::control::{Identity, PEERS_MAX, PeerStats};
 use crate::model::protocol::route::{OverlayRoute, RouteTable};

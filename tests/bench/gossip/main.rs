@@ -9,7 +9,6 @@
     reason = "benchmark: performs I/O, prints results and panics on errors"
 )]
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
@@ -20,6 +19,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use skep::base::collections::BTreeMap;
 use skep::base::rng::Rng;
 use skep::host::gossip::{Config, Counter, Gossip, Key, Keys};
 use skep::host::os::clock::Clock;

@@ -23,10 +23,11 @@ mod log;
 mod member;
 mod wire;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
+
+use skep::base::collections::BTreeMap;
 
 use self::cluster::{Cluster, MEMBERS, Usage};
 use self::load::{LoadResult, Protocol};

@@ -4,7 +4,6 @@
 //! Each iteration reads inputs, steps the manager, sends messages, passes writes to the log thread
 //! as one batch, and sends responses.
 
-use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
@@ -12,6 +11,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use skep::base::collections::BTreeMap;
 use skep::base::id::{ClusterId, NodeId, RequestId};
 use skep::base::rng::Rng;
 use skep::base::time::Span;

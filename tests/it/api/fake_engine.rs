@@ -1,12 +1,13 @@
 //! A fake daemon for API tests: the real manager, an in-memory log and a stub worker.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use skep::api::engine::{Engine, LogSource};
 use skep::api::errors::ApiError;
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep::base::time::{Now, Span, Time, Wall};
 use skep::daemon::event_log::EventLog;

@@ -3,10 +3,11 @@
 //! [`TABLE`] has the expected outcome for every kind of file, and a file without a row fails the
 //! test. `troubleshooting.md` describes the same outcomes.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use skep::base::collections::BTreeSet;
 
 use self::Outcome::{Ignored, NeedsOptions, Rebuilt, Stops, TaskWaits, TasksFail};
 use self::Setup::{LockedManager, OneOfThreeManagers, RestoredManager, SoleManager, Worker};

@@ -1,6 +1,5 @@
 //! Tests that brief daemon pauses and packet loss do not reschedule tasks.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
@@ -8,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use skep::base::collections::BTreeSet;
 
 use super::Cluster;
 use super::history::scan_live_tasks;

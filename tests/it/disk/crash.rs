@@ -3,9 +3,9 @@
 //! A script of random appends, snapshots, compactions and restarts runs against [`MemDisk`] and a
 //! model. Recovery must keep every acknowledged write and contain nothing that was never written.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
+use skep::base::collections::BTreeMap;
 use skep::base::rng::Rng;
 use skep::host::disk::{LogKey, Recovered, Wal};
 use skep::model::encoding::wire::{Entry, HardState, LogRecord};

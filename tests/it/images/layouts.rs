@@ -1,8 +1,7 @@
 //! Builds the OCI layouts that Docker, buildx and skopeo write.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Value, json};
+use skep::base::collections::BTreeMap;
 use skep::model::image::digest::Digest;
 
 use super::archive::{Tar, gzip, sha256};

@@ -24,13 +24,13 @@ mod store;
 mod stored_copies;
 mod unpack;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use skep::base::collections::BTreeMap;
 use skep::host::images::{ImageStore, Limits, Platform, RegistryConfig};
 
 /// A temporary directory, removed on drop.

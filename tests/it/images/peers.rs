@@ -1,6 +1,5 @@
 //! Pulling from other nodes, with in-process peers that fail in scripted ways.
 
-use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::net::TcpListener;
 use std::sync::atomic::AtomicBool;
@@ -8,6 +7,7 @@ use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
+use skep::base::collections::BTreeMap;
 use skep::host::images::{
     ErrorKind, ImageError, ImageRecord, ImageStore, Peer, PeerCopies, Platform, RegistryConfig,
     ThroughputLimits,

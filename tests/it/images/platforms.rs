@@ -1,11 +1,11 @@
 //! Multi-platform archives, root digests and the inventory.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
 use std::path::Path;
 
 use serde_json::json;
+use skep::base::collections::BTreeMap;
 use skep::host::disk::state_file;
 use skep::host::images::{ErrorKind, Holding, ImageStore, InUse, Platform, Removed};
 use skep::model::encoding::wire::Kind;

@@ -1,11 +1,11 @@
 //! Pulling from a registry.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use serde_json::json;
+use skep::base::collections::BTreeMap;
 use skep::host::images::{Credentials, ErrorKind, ImageStore, Platform, PullEvent, RegistryConfig};
 use skep::model::image::reference::Reference;
 

@@ -1,7 +1,6 @@
 //! Tests image tags, removal, pruning, corrupt files, full disks and the built-in `skep/hello`
 //! image.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -15,6 +14,7 @@ use std::time::{Duration, Instant};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use skep::base::collections::BTreeMap;
 use skep::host::disk::state_file;
 use skep::host::images::{ErrorKind, ImageStore, InUse, Removed};
 use skep::model::encoding::wire::Kind;

@@ -1,12 +1,12 @@
 //! Which platform a pull stores and a task uses, and which blobs the store keeps and serves.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Cursor, Read};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
+use skep::base::collections::BTreeMap;
 use skep::host::images::{
     ErrorKind, ImageStore, InUse, Peer, PeerCopies, Platform, RegistryConfig,
 };

@@ -8,7 +8,6 @@ mod isolation;
 mod mesh;
 mod tailscale;
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
@@ -23,6 +22,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
+use skep::base::collections::BTreeSet;
 use skep::base::id::{NetworkId, TaskId};
 use skep::host::net::{
     Names, Net, NetConfig, NetError, Step, TaskAddress, TaskEndpoint, TaskNet, reachable_subnets,

@@ -3,8 +3,7 @@
 //! Scripts print `ready` once their signal trap is set, and wait for the test to create `/go`.
 //! `fixture.runtime = None` simulates a stopped daemon. Exit code 137 is SIGKILL.
 
-use std::collections::BTreeSet;
-
+use skep::base::collections::BTreeSet;
 use skep::base::id::TaskId;
 use skep::host::runtime::DiscoveredState;
 

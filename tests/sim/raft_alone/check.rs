@@ -1,7 +1,6 @@
 //! Raft invariants, checked after every event.
 
-use std::collections::BTreeMap;
-
+use skep::base::collections::BTreeMap;
 use skep::base::id::NodeId;
 use skep::logic::raft::io::{Body, Entry, MESSAGE_BYTES_MAX, Members, Message, Payload, Snapshot};
 

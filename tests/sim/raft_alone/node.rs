@@ -1,7 +1,6 @@
 //! A simulated Raft member: its state machine, disk, clock and applied state.
 
-use std::collections::BTreeMap;
-
+use skep::base::collections::BTreeMap;
 use skep::base::id::{NodeId, RequestId};
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};

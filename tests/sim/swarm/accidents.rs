@@ -4,8 +4,7 @@
 //! A disk fails only while the current data on it has its generation. Between a copy's first write
 //! and the leader's answer, nothing outside that disk identifies the copy.
 
-use std::collections::BTreeMap;
-
+use skep::base::collections::BTreeMap;
 use skep::base::id::NodeId;
 use skep::base::time::{Span, Time};
 

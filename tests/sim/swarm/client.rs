@@ -1,8 +1,7 @@
 //! Simulated clients and the invariants on their responses. A client has one request in flight. On
 //! timeout it retries at another manager with the same request id.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, RequestId};
 use skep::base::rng::Rng;
 use skep::base::time::Span;

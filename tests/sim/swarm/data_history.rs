@@ -21,8 +21,7 @@
 //!   nothing to learn from, and the next task decides which copy is current. A merge may return to
 //!   that data even if the user has chosen another copy since, but must hold its services.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, RequestId, TaskId};
 use skep::base::time::{Span, Time};
 use skep::logic::manager::io::Command;

@@ -1,8 +1,7 @@
 //! What hosts learn about each other outside sessions: the leader's address, gossip and kernel
 //! probes. All of it is derived from the state of the network.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::NodeId;
 use skep::base::time::{Span, Time};
 

@@ -1,8 +1,9 @@
 //! A daemon's event loop. It feeds the production state machines in the same order as
 //! `daemon::event_loop` does.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use skep::base::collections::BTreeMap;
 use skep::base::id::{NodeId, RequestId};
 use skep::base::time::{Span, Time};
 use skep::logic::dispatcher::Dispatcher;

@@ -1,7 +1,6 @@
 //! Secrets, configs, registry credentials and autolock: their workload and invariants.
 
-use std::collections::BTreeSet;
-
+use skep::base::collections::BTreeSet;
 use skep::base::id::NodeId;
 use skep::logic::manager::io::{Assignments, Command, Payload};
 use skep::logic::security::autolock::stored_key;

@@ -1,9 +1,9 @@
 //! A simulated host: its daemon (a worker and optionally a manager), disk, clock and containers.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use skep::base::collections::BTreeMap;
 use skep::base::id::{ClusterId, NodeId};
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};

@@ -33,8 +33,7 @@ mod volume_host;
 mod volumes;
 mod workload;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, RequestId, TaskId};
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};

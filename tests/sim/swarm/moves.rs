@@ -4,8 +4,7 @@
 //! fence on the source, so the managers alone must keep writers away from a verified copy.
 //! [`super::volumes`] checks that each writer runs on the node with the authoritative copy.
 
-use std::collections::BTreeSet;
-
+use skep::base::collections::BTreeSet;
 use skep::base::id::NodeId;
 use skep::logic::manager::io::{Command, View};
 use skep::logic::volume_moves::{Step, next_step};

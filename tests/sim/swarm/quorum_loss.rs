@@ -6,8 +6,7 @@
 //! superseded managers. The only acknowledged writes lost are those that exist solely in the old
 //! history.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, TaskId};
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};

@@ -1,9 +1,9 @@
 //! The reference history and its invariants. Every entry that any manager committed is applied once
 //! to the simulator's own store.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep::logic::codec;
 use skep::logic::raft::io::{Entry, Payload};

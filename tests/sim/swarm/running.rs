@@ -1,8 +1,7 @@
 //! Invariants on the containers that actually run across all hosts, regardless of the managers'
 //! state.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{ServiceId, TaskId};
 use skep::base::time::{Span, Time};
 use skep::logic::restore::hold_reason;

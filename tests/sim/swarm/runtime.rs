@@ -1,8 +1,7 @@
 //! A simulated host's task directories and containers. The image name determines a container's
 //! behaviour.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::TaskId;
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time, Wall};

@@ -1,8 +1,7 @@
 //! A simulated host's volumes: their stamps and content, the node's claims, and the state of moves.
 //! It calls `model::volume_copy` at the same points as `host::runtime::volume::claims`.
 
-use std::collections::BTreeMap;
-
+use skep::base::collections::BTreeMap;
 use skep::model::volume::NodeVolume;
 use skep::model::volume_copy::{Claims, Mismatch, Stamp, record_removal};
 

@@ -2,8 +2,7 @@
 //!
 //! The checks use the volumes' names and the containers that run, not the managers' claims.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::NodeId;
 use skep::logic::manager::io::Command;
 use skep::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};

@@ -1,8 +1,8 @@
 //! Generates the client workload: every API operation, applied to random existing objects.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep::base::collections::BTreeMap;
 use skep::base::id::NetworkId;
 use skep::base::time::Span;
 use skep::logic::manager::io::{Command, Payload};

@@ -1,6 +1,5 @@
 //! `GET /containers/json`: the containers of this node or of the cluster, the newest first.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Container, find, lookup};
@@ -12,6 +11,7 @@ use crate::api::query::Filters;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::api::{Api, cluster_view};
+use crate::base::collections::BTreeMap;
 use crate::base::time::Wall;
 use crate::daemon::executor::inspect::ContainerDetails;
 use crate::daemon::exports::Containers;

@@ -1,9 +1,9 @@
 //! `container stats`: polls `/skep/usage` on each node and computes rates from consecutive samples.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::path;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::units::{bytes_size, human_size_3};
 use crate::cli::args::usage::Stats;
 use crate::cli::client::Client;

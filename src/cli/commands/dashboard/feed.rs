@@ -3,11 +3,12 @@
 //! It consists of named JSON sections, each of which is replaced as a whole. `page/types.js`
 //! describes them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
+
+use crate::base::collections::{BTreeMap, BTreeSet};
 
 /// A resource that has its own polling thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,6 @@
 //! of the others. An event triggers a poll at once. The regular polls catch changes that have no
 //! event, such as the reason why a task is pending.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::thread;
@@ -14,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::feed::{Feed, Resource};
 use super::{events, summary, usage};
+use crate::base::collections::BTreeSet;
 use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
 use crate::cli::error::CliError;

@@ -4,10 +4,10 @@
 //! config, because any of them may contain credentials.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::commands::service::ls::mode;
 use crate::cli::commands::stack::progress::is_periodic;
 use crate::cli::output::{age, cause};

@@ -1,12 +1,12 @@
 //! Polls the resource usage and warnings of all ready nodes, and converts the CPU counters to rates.
 
-use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
 use super::feed::{Feed, Resource};
+use crate::base::collections::BTreeMap;
 use crate::cli::client::Client;
 use crate::cli::node_warnings;
 use crate::cli::output::age;

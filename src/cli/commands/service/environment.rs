@@ -1,7 +1,6 @@
 //! Builds a container's environment from `--env` and `--env-file`.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::cli::error::CliError;
 use crate::cli::input::text_file as text_input;
 use crate::cli::input::text_file::{ContentError, is_blank};

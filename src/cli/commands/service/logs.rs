@@ -1,12 +1,12 @@
 //! `service logs`: prints the daemon's log frames, prefixing each line with its task and node.
 
-use std::collections::BTreeMap;
 use std::io::BufReader;
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::path;
+use crate::base::collections::BTreeMap;
 use crate::base::duration::parse_duration;
 use crate::base::escape;
 use crate::cli::args::service::Logs;

@@ -1,7 +1,6 @@
 //! Networks of a service: `service update --network-add` and `--network-rm`, and names for `--pretty`.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::cli::client::{Client, encode};
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::network::NetworkResource;

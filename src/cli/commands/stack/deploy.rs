@@ -4,8 +4,6 @@
 //! closer to the file, and the next plan starts from the cluster's state, so running an interrupted
 //! deploy again completes it.
 
-use std::collections::BTreeMap;
-
 use super::load::{self, LoadOptions};
 use super::options::{DeployOptions, Goal};
 use super::payloads::PayloadPlan;
@@ -13,6 +11,7 @@ use super::plan::Plan;
 use super::remove;
 use super::rollout::Rollout;
 use super::services::container;
+use crate::base::collections::BTreeMap;
 use crate::cli::args::stack::Deploy;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};

@@ -6,10 +6,9 @@
 //! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
 //! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
 
-use std::collections::BTreeMap;
-
 use super::options::DeployOptions;
 use super::services::{ServicePlan, image_of};
+use crate::base::collections::BTreeMap;
 use crate::cli::commands::service::image::{self, Lookup};
 use crate::cli::context::Context;
 use crate::cli::error::CliError;

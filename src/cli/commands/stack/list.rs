@@ -1,8 +1,7 @@
 //! `stack ls`, `stack services` and `stack ps`.
 
-use std::collections::BTreeMap;
-
 use super::cluster::{self, stack_of};
+use crate::base::collections::BTreeMap;
 use crate::cli::args::service::Ps as ServicePs;
 use crate::cli::args::stack::{Ls, Ps, Services};
 use crate::cli::client::query::Filters;

@@ -1,7 +1,6 @@
 //! The settings of one deploy, from the flags of `stack deploy` or of a `compose` command.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::compose::stack::ResolveImage;
 
 #[derive(Debug, Default)]

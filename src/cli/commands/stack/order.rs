@@ -1,9 +1,9 @@
 //! Orders the services of a deploy by their dependencies and published ports.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::services::ServicePlan;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::service::{PortConfig, Service};
 

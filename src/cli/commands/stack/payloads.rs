@@ -4,11 +4,10 @@
 //! next version, `NAME.v2`, and services roll over to it. The daemon compares secrets, because a
 //! hash in a label would let anyone who can list secrets guess a weak password.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::cluster::stack_of;
 use super::remove::Removal;
 use crate::base::base64;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::client::Client;
 use crate::cli::error::CliError;
 use crate::compose::diagnostic::Diagnostics;

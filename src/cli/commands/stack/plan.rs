@@ -1,7 +1,5 @@
 //! Compares a stack with the cluster and lists the changes. Planning writes nothing.
 
-use std::collections::BTreeSet;
-
 use super::cluster::{Cluster, stack_of};
 use super::images::{Images, digest_note};
 use super::options::DeployOptions;
@@ -10,6 +8,7 @@ use super::progress::{Snapshot, has_ended};
 use super::remove::Removal;
 use super::services::{Planner, ServicePlan, image_of, needs_replacement};
 use super::{data, load, order, resources, restarts, socket};
+use crate::base::collections::BTreeSet;
 use crate::cli::client::data::inspect;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;

@@ -1,11 +1,10 @@
 //! Restarts services for reasons other than their own spec: they are down, the user asks for it, or a
 //! dependency with `restart: true` has changed.
 
-use std::collections::BTreeMap;
-
 use super::options::DeployOptions;
 use super::progress::{Outage, Snapshot};
 use super::services::ServicePlan;
+use crate::base::collections::BTreeMap;
 use crate::compose::stack::Defaults;
 
 /// The service label with a checksum of the dependencies that have `restart: true`. It makes the

@@ -1,6 +1,5 @@
 //! Writes the services of a plan as their dependencies become ready, and waits for the result.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::cluster;
@@ -9,6 +8,7 @@ use super::options::{DeployOptions, Goal};
 use super::plan::Plan;
 use super::progress::{self, Progress, Snapshot};
 use super::services::{ServicePlan, image_of};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::client::query::Filters;
 use crate::cli::client::{encode, retry_on_conflict};
 use crate::cli::commands::service::progress::Screen;

@@ -1,12 +1,11 @@
 //! Plans each service: resolves its image and references, and has the daemon validate its spec.
 
-use std::collections::BTreeSet;
-
 use serde_json::Value;
 
 use super::cluster::{Cluster, stack_of};
 use super::images::Images;
 use super::payloads::PayloadPlan;
+use crate::base::collections::BTreeSet;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;

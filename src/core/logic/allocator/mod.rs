@@ -12,11 +12,11 @@
 
 pub mod subnets;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::store::Store;
 use super::worker::EPHEMERAL_PORTS;
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, ServiceId};
 use crate::model::network::{GWBRIDGE, Network};
 use crate::model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec};

@@ -11,8 +11,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::logic::store::{Feed, Store, Stored};
 use crate::model::event::{Event, Kind, Scope};

@@ -4,9 +4,9 @@
 //! time out, so the new session replaces it immediately. A clone is detected only when an earlier
 //! address connects again. The host at the first address then keeps the session.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 

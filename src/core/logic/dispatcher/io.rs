@@ -1,8 +1,8 @@
 //! The dispatcher's inputs and outputs.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::logic::manager::io::{Command, Fence, Report};

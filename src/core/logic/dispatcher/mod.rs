@@ -13,7 +13,6 @@ mod node_log;
 mod session;
 mod task_log;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use self::clones::CloneDetector;
@@ -21,6 +20,7 @@ use self::io::{Context, Input, Output, SessionId, SessionRequest};
 use self::node_log::NodeLog;
 use self::session::Session;
 use self::task_log::TaskLog;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::logic::failure_detector::{FailureDetector, PING_INTERVAL};

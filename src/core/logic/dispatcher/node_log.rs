@@ -1,9 +1,8 @@
 //! The leader's log lines about the state of nodes.
 
-use std::collections::BTreeMap;
-
 use log::Level;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::logic::manager::Manager;

@@ -1,9 +1,8 @@
 //! The leader's log lines about tasks that failed or moved, derived from the store's change feed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use log::Level;
 
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, ServiceId};
 use crate::base::time::{Span, Time};
 use crate::logic::store::{Feed, Store, Stored};

@@ -1,7 +1,6 @@
 //! A manager's part of image collection: which of a node's images the cluster still needs.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::logic::manager::io::View;
 use crate::model::image::collection::{ImageNames, ImageUses};

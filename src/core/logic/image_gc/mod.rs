@@ -8,9 +8,9 @@ pub mod cluster;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::ServiceId;
 use crate::base::units::human_size_3;
 use crate::model::image::collection::{DiskSpace, ImageUses, LocalImage};

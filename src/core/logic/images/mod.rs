@@ -13,10 +13,9 @@ pub mod standby;
 pub mod tags;
 pub mod turns;
 
-use std::collections::BTreeMap;
-
 use super::manager::io::View;
 use super::scheduler::can_run;
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::model::image::inventory::{HeldImage, Inventory};
 use crate::model::image::reference::Reference;

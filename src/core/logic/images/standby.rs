@@ -2,9 +2,9 @@
 //! registry.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 use super::{Survey, copies};
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::manager::io::View;
 use crate::logic::scheduler::{has_devices, meets_constraints, supports_platform};

@@ -4,9 +4,8 @@
 //! serves [`READERS_PER_COPY`] nodes at a time, so the copies multiply and no link is overloaded.
 //! A node stops waiting for a turn that makes no progress.
 
-use std::collections::BTreeMap;
-
 use super::ImageCopy;
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::model::node::{Node, Platform};
@@ -156,7 +155,7 @@ mod tests {
                 admitted.extend(turns.admit(at(0), &mut waiter, &copies).ok().zip(Some(waiter)));
             }
             let first = |(it, _): &(Admission, _)| it.sources.first().copied();
-            let sources: std::collections::BTreeSet<_> =
+            let sources: crate::base::collections::BTreeSet<_> =
                 admitted.iter().filter_map(first).collect();
             rounds.push((admitted.len(), sources.len()));
             for (admission, waiter) in admitted {

@@ -1,7 +1,6 @@
 //! Removes registry credentials together with the last service that uses them.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::base::time::Wall;
 use crate::logic::store::Store;
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX};

@@ -7,8 +7,7 @@
 //!
 //! **Invariant:** a node receives only what one of its own unfinished tasks uses.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::restore;
 use crate::logic::store::{Effect, Store};

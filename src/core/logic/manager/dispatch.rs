@@ -7,12 +7,12 @@
 //! so long that one of those entries abandons its task and starts a replacement.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::delivery::{self, DeliverySettings, Recipient};
 use super::io::{Assignments, Fence, Output};
 use super::report::Reports;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::logic::restore::FenceRecord;
 use crate::logic::store::{Effect, Store};

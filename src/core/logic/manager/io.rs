@@ -4,10 +4,11 @@
 //! withholds anything that must wait for a disk: it emits the [`Output::Reply`] to a write only
 //! after a quorum has persisted the entry, and a vote only after it is persisted locally.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+use crate::base::collections::{BTreeMap, BTreeSet};
 
 pub use super::recover::Config;
 use crate::base::id::{

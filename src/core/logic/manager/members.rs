@@ -5,9 +5,8 @@
 //! Certificates are handled elsewhere. A node becomes a member only after reporting its manager
 //! address.
 
-use std::collections::BTreeSet;
-
 use super::Manager;
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::{Now, Span};
 use crate::logic::raft::io::{MEMBERS_MAX, MemberChange, ProposeError};

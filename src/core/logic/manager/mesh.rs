@@ -6,9 +6,8 @@
 //! There is no batching here, because reports are already committed in batches and each entry
 //! yields at most one message per node.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::io::Output;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::logic::mesh::{
     FloatingIpRecord, MeshRecord, MeshRecords, NodeAccess, PublishedPort, RecordKey, Update,

@@ -40,7 +40,7 @@ mod volumes;
 pub mod wire;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use self::disk_full::DiskBackoff;
 use self::dispatch::Dispatch;
@@ -53,6 +53,7 @@ pub use self::recover::RecoverError;
 use self::report::Reports;
 pub(crate) use self::report::truncate_status;
 pub use self::spec_rules::preview;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};

@@ -8,11 +8,11 @@
 //!
 //! **Invariant:** a report is retained until it is committed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::io::Report;
 use super::{LeaderState, Leadership, Manager};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::orchestrator;

@@ -1,10 +1,9 @@
 //! The leader's part of recovering from a store that is older than its nodes
 //! ([`crate::logic::restore`]).
 
-use std::collections::BTreeSet;
-
 use super::io::{Fence, Input};
 use super::{Leadership, Manager};
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, ResourceId, ServiceId};
 use crate::base::time::Now;
 use crate::logic::restore::{

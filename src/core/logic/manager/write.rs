@@ -1,12 +1,12 @@
 //! The leader's write path: proposes entries, applies them to the planned store, and tracks them
 //! until they commit.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Manager;
 use super::inflight::Proposal;
 use super::io::{CommandError, Reply};
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::{Now, Time};
 use crate::logic::codec::{self, CodecError};

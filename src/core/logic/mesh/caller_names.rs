@@ -9,11 +9,11 @@
 //!
 //! The table has an entry only where the answer differs from the network's.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use super::hostnames::Hostnames;
 use super::table::{DnsNames, LocalTask, Service};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, ServiceId};
 use crate::model::local_data::LABEL_NAMESPACE;
 use crate::model::protocol::route::{Backend, caller_name};

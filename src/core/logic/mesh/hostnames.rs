@@ -1,8 +1,8 @@
 //! Derives DNS names from the hostnames that services give their tasks.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NetworkId;
 use crate::logic::template::{self, Context};
 

@@ -8,11 +8,11 @@
 //! **Invariant:** records are hints. A node trusts only local state for its own tasks, and refuses
 //! connections to a task that is out of rotation, however stale the sender's records are.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::encoding::schema::{Advisory, Since};
 use crate::model::protocol::route::{ListenKey, Source};

@@ -1,12 +1,12 @@
 //! Builds a node's proxy route table from local task state and the leader's mesh records.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use super::caller_names;
 use super::hostnames::Hostnames;
 use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, relay};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::protocol::route::{
     BACKENDS_MAX, Backend, DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, ListenKey, Listener,

@@ -8,10 +8,9 @@
 //! **Invariant:** of a replicated job's run, at most `max_concurrent` slots hold a wanted,
 //! unfinished task, and every slot is below `total`.
 
-use std::collections::BTreeSet;
-
 use super::transaction::{SlotKey, Transaction};
 use super::{global, nodes, restart};
+use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Wall};
 use crate::model::service::{JobStatus, Mode, RestartCondition, Service};

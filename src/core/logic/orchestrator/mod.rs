@@ -24,7 +24,7 @@ mod transaction;
 mod update;
 mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use crate::base::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use self::adopt::{RestartChain, adopt};
 pub(crate) use self::moves::execute as execute_move_command;

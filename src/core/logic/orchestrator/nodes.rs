@@ -21,12 +21,12 @@
 //! is unassigned or on a `Ready` node, and at most one more is on a `Down` or `Unknown` node. An
 //! outdated or moving task exists in addition only until its replacement runs.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::ServiceState;
 use super::transaction::{SlotKey, Transaction, satisfies_constraints};
 use super::{handover, moves, restart, update, volumes};
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Time};
 use crate::logic::scheduler;

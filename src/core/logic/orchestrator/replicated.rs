@@ -1,10 +1,10 @@
 //! Replicated services: as many slots as replicas.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 use super::transaction::{SlotKey, Transaction};
 use super::{restart, update, volumes};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
 use crate::logic::volumes::named_mounts;

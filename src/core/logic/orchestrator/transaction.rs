@@ -4,10 +4,10 @@
 //! task needs one. The slot index is cached until a task changes.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::{jobs, volumes};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time, Wall};

@@ -7,11 +7,10 @@
 //!
 //! A slot whose new task finds no node is parked, and does not count toward the parallelism.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::restart::{exited_on_its_own, may_reschedule};
 use super::transaction::{SlotKey, Transaction};
 use super::{WakeTime, global, handover};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time};
 use crate::logic::allocator;

@@ -10,10 +10,9 @@
 //! excludes the member follows that leader. A new log counts as possibly truncated, because its
 //! node may have been a manager before.
 
-use std::collections::BTreeSet;
-
 use super::io::{Body, Message, Output};
 use super::{Raft, Role, Truncation, quorum};
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 

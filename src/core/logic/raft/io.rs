@@ -6,11 +6,11 @@
 //! appends, pre-votes and reads depend on none. Any [`Output::Send`] can therefore be sent
 //! immediately.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Span;
 use crate::model::encoding::wire::HardState;

@@ -4,13 +4,12 @@
 //! the long one otherwise. Two more heartbeats follow a lost one before any election timeout
 //! expires.
 
-use std::collections::BTreeMap;
-
 use super::io::{Body, Output, Payload, ProposeError};
 use super::progress::{Progress, ReplicationMode};
 use super::read::LeaderReads;
 use super::snapshot::OutgoingSnapshot;
 use super::{Raft, Role, quorum};
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 

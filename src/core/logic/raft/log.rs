@@ -206,8 +206,8 @@ impl Log {
 }
 
 static NO_MEMBERS: Members = Members {
-    voters: std::collections::BTreeSet::new(),
-    learners: std::collections::BTreeSet::new(),
+    voters: crate::base::collections::BTreeSet::new(),
+    learners: crate::base::collections::BTreeSet::new(),
 };
 
 #[cfg(test)]

@@ -4,11 +4,10 @@
 //! **Invariant:** a membership takes effect when its entry is appended, committed or not, and
 //! truncating the entry restores the previous one. At most one change is uncommitted.
 
-use std::collections::BTreeSet;
-
 use super::io::{MEMBERS_MAX, MemberChange, Members, Output, Payload, ProposeError};
 use super::progress::{Progress, ReplicationMode};
 use super::{Raft, Role, quorum};
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 

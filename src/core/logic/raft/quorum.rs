@@ -1,7 +1,6 @@
 //! Quorum arithmetic.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 
 /// The quorum size. It is 1 for zero voters, so an empty set never has a quorum.

@@ -2,10 +2,11 @@
 //! quorum has responded to a heartbeat sent after the read arrived, and an entry of the leader's
 //! term is committed. This does not depend on clocks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use super::io::{Body, Output};
 use super::{Raft, Role, quorum};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Time;
 

@@ -8,10 +8,9 @@
 //! The log keeps growing while a node is away, so a sole manager stores that limit for each absent
 //! node. A later leader then still recognizes the node as ahead.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ResourceId};
 use crate::logic::store::Store;
 use crate::model::cluster::Fence;

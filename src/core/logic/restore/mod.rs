@@ -18,9 +18,9 @@ mod merge;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
+
+use crate::base::collections::BTreeSet;
 
 pub(crate) use self::fences::{FenceRecord, exceeds};
 pub(crate) use self::merge::merge;

@@ -1,7 +1,6 @@
 //! Accounting of generic resources, both counted and named (swarmkit `api/genericresource`).
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::model::resource::Generic;
 use crate::model::task::Task;
 

@@ -1,9 +1,9 @@
 //! Per-node resource accounting.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::generic::GenericUsage;
+use crate::base::collections::BTreeMap;
 use crate::model::node::{Node, NodeState};
 use crate::model::resource::Generic;
 use crate::model::service::{Port, PublishMode};

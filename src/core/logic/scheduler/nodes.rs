@@ -4,11 +4,12 @@
 //! [`NodeTable::new`], except for failures, which a new leader knows only from tasks still in the
 //! store. Applying an effect twice changes nothing.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::info::NodeInfo;
 use super::{FAILURES_MAX, FAILURES_WINDOW};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::store::{Effect, Store};

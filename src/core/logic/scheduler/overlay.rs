@@ -4,12 +4,12 @@
 //! nodes; each further one rechecks only the node chosen last.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use super::filter::{self, Rejections};
 use super::info::NodeInfo;
 use super::nodes::{NodeTable, is_active, is_placed};
 use super::rank::{DecisionTree, Rank};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::model::node::Availability;

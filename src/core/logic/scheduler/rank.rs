@@ -1,8 +1,7 @@
 //! Ranks nodes as Swarm does, grouped into branches by placement preference and kept sorted while
 //! tasks are placed (swarmkit `scheduler/decision_tree.go`, `nodeset.go`).
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::model::node::Node;
 

@@ -8,9 +8,8 @@
 //!
 //! **Invariant:** nothing is written unless a step is due.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::dispatcher::Dispatcher;

@@ -1,8 +1,7 @@
 //! Resolves references to secrets, configs and registry credentials.
 
-use std::collections::BTreeSet;
-
 use super::Store;
+use crate::base::collections::BTreeSet;
 use crate::model::payload::PayloadKind;
 use crate::model::protocol::delivery::{Key, TASK_FILES_BYTES_MAX};
 use crate::model::security::registry_auth;

@@ -6,7 +6,8 @@
 //! **Invariant:** no key maps to an empty set.
 
 use std::borrow::Borrow;
-use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Index<K, V>(BTreeMap<K, BTreeSet<V>>);

@@ -15,9 +15,11 @@ mod stored;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+
+use crate::base::collections::BTreeMap;
 
 pub use self::apply::{Applied, ApplyResult, Effect};
 pub use self::feed::Event;

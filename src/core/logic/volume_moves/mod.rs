@@ -22,7 +22,7 @@ mod coordinator;
 pub mod io;
 mod phase;
 
-use std::collections::BTreeSet;
+use crate::base::collections::BTreeSet;
 
 pub use self::coordinator::Coordinator;
 use super::manager::io::View;

@@ -3,7 +3,7 @@
 pub mod problems;
 mod warnings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use crate::base::collections::{BTreeMap, BTreeSet};
 
 pub use self::warnings::{
     copy_choice_warning, dropped_data_warning, start_first_warning, unclaimed_bind_warning,

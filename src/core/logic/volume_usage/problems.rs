@@ -1,8 +1,7 @@
 //! Why services need the user: they are held, or their data is missing, outdated or split.
 //! Every command and page that reports this uses these texts.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::logic::manager::io::View;
 use crate::logic::restore::hold_reason;

@@ -1,9 +1,9 @@
 //! Warnings about the data of a service that is being created or updated.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::image_path;
+use crate::base::collections::BTreeSet;
 use crate::logic::manager::io::View;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::volumes::{exclusive_volume, local_data, named_mounts};

@@ -1,6 +1,5 @@
 //! Issues the next action for each task and handles the outcomes of finished actions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -10,6 +9,7 @@ use super::io::{Action, Config, Outcome, Output, PersistedTask, Prepare};
 use super::next_step::{Step, next_step};
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use super::writers::StoppingWriters;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Time};
 use crate::logic::manager::io::Fence;

@@ -19,11 +19,12 @@
 //! the chain is recorded as shut down or deleted, because a reboot could otherwise start one of
 //! them on the released address.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::Worker;
 use super::task_machine::{Desired, TaskMachine};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{ServiceId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::manager::io::Adopted;

@@ -11,10 +11,9 @@
 //! below feature level 3 ignore references to files, so `Task::required_level` keeps such tasks off
 //! them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::io::Output;
 use super::task_machine::TaskMachine;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 use crate::base::time::Now;
 use crate::logic::manager::io::Assignments;

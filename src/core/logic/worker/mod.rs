@@ -53,7 +53,6 @@ mod task_machine;
 mod tests;
 mod writers;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use self::actions::PinnedAddresses;
@@ -64,6 +63,7 @@ use self::restarts::RestartCounts;
 use self::routes::Routes;
 use self::session::Session;
 use self::task_machine::{ActionKind, Desired, HostState, Stopping, TaskMachine};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::manager::io::{Assignments, Fence, Report};

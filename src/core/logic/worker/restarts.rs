@@ -3,9 +3,8 @@
 //! The counts live in memory only. They are kept on the worker because it sees each termination
 //! exactly once, with or without a manager.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::task_machine::TaskMachine;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 
 /// Above this many services, the counts of those without a task on this node are dropped.

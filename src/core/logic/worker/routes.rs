@@ -8,13 +8,13 @@
 //! that table, after a timeout, or immediately if its lease expires. Existing connections stay open
 //! until the task closes them, so it can finish its responses within the grace period.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::chain::RestartChain;
 use super::io::{Config, Output, RefusedPort};
 use super::next_step::INTERFACE_TIMEOUT;
 use super::task_machine::{Desired, HostState, TaskMachine};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::Now;
 use crate::logic::mesh::{self, InterfaceAddresses, LocalTask, MeshRecords, PublishedPort, Update};

@@ -4,10 +4,10 @@
 //! the node was down, and a recreated service has new slots. A stale task record could also restart
 //! the old task after a power cut.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
+use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::logic::volumes::named_mounts;
 use crate::model::host_path::may_hold_data;

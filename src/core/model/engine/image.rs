@@ -2,7 +2,8 @@
 
 use super::container_spec::HealthConfig;
 use super::{Empty, Labels, engine};
-use std::collections::BTreeMap;
+
+use crate::base::collections::BTreeMap;
 
 /// The error that skep's CLI gets if no registry has resolved a tag, but the
 /// node has loaded it. That is the normal case without a registry, so the CLI does not warn.

@@ -29,9 +29,9 @@ pub mod task;
 pub mod usage;
 pub mod volume;
 
-use std::collections::BTreeMap;
-
 use serde::Serializer;
+
+use crate::base::collections::BTreeMap;
 
 /// `Labels` and every other string map, in the order Docker prints them.
 pub type Labels = BTreeMap<String, String>;

@@ -1,7 +1,8 @@
 //! Networks as the Engine API shows them: one shape in lists, another inside a task.
 
 use super::{Driver, Labels, Version, engine};
-use std::collections::BTreeMap;
+
+use crate::base::collections::BTreeMap;
 
 engine! {
     /// An element of `GET /networks`.

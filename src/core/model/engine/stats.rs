@@ -1,8 +1,7 @@
 //! The responses of `GET /containers/{id}/stats` and `GET /containers/{id}/top`.
 
-use std::collections::BTreeMap;
-
 use super::engine;
+use crate::base::collections::BTreeMap;
 
 engine! {
     /// One sample of a container's resource usage. `preread` and `precpu_stats` repeat the

@@ -3,7 +3,8 @@
 use super::swarm::Swarm;
 use super::task::GenericResource;
 use super::{Labels, engine};
-use std::collections::BTreeMap;
+
+use crate::base::collections::BTreeMap;
 
 engine! {
     /// `GET /version`.

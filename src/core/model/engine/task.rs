@@ -13,7 +13,7 @@ engine! {
         always {
             hostname: String,
             /// The names of the tasks' services, by ID.
-            services: std::collections::BTreeMap<String, String>,
+            services: crate::base::collections::BTreeMap<String, String>,
             tasks: Vec<Task>,
         }
     }

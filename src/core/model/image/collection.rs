@@ -1,11 +1,11 @@
 //! The types with which a node decides which images to remove under disk pressure.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
+use crate::base::collections::BTreeSet;
 
 /// The file system of the image store, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,10 @@
 //! The leader records a digest when it takes an image from a worker. A worker that later loads
 //! another image under the tag therefore does not change what other nodes run.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
+use crate::base::collections::BTreeMap;
 use crate::base::id::ServiceId;
 use crate::model::encoding::wire::{self, Kind, WireError};
 use crate::model::resource::PAYLOAD_BYTES_MAX;

@@ -2,12 +2,12 @@
 //!
 //! **Invariant:** `Debug` never shows their data.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::{ConfigId, SecretId};
 use crate::model::payload::{FileRef, PayloadKind};
 use crate::model::service::ContainerSpec;

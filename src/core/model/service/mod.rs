@@ -2,7 +2,6 @@
 //!
 //! The shapes follow the Engine API's `ServiceSpec`; units are in the names or the types.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +13,7 @@ use super::network::HOST;
 use super::object::Meta;
 use super::payload::FileRef;
 use super::task::Address;
+use crate::base::collections::BTreeMap;
 use crate::base::id::{ConfigId, NetworkId, SecretId, ServiceId};
 use crate::base::time::{Span, Wall};
 

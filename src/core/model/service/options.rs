@@ -1,10 +1,10 @@
 //! Container options that `docker run` has and Docker's services lack.
 
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::collections::BTreeSet;
 use crate::model::encoding::schema::Since;
 
 /// The name of the AppArmor profile that skep loads.

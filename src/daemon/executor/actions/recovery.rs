@@ -4,9 +4,8 @@
 //! running untouched until that copy arrives. It is removed only if the leader does not know it
 //! either.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{ActionRunner, to_exit};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::daemon::error::Fatal;

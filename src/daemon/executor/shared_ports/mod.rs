@@ -11,9 +11,9 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::host::net::listeners::ListeningSocket;
 use crate::logic::worker::EPHEMERAL_PORTS;
 use crate::logic::worker::io::RefusedPort;

@@ -3,7 +3,6 @@
 //! **Invariant:** a node serves the blobs of an image only if a manager has authorized that for
 //! the caller.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,6 +12,7 @@ use smol::future::or;
 
 use super::dial_at;
 use super::relay::{Incoming, Outgoing, relay};
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};

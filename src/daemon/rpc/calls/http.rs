@@ -2,7 +2,6 @@
 //!
 //! Their futures run on the caller's thread, and dropping one closes its connection.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use smol::io::AsyncWriteExt;
 use ureq_proto::http::request::Builder;
 use ureq_proto::http::{Request, StatusCode};
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::daemon::rpc::RpcClient;
 use crate::host::peers::with_timeout;

@@ -1,10 +1,10 @@
 //! Both ends of [`Call::Images`]: a manager asks a node whether its tasks run a stale image.
 
-use std::collections::BTreeMap;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
 use super::dial;
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, TaskId};
 use crate::daemon::rpc::{RpcClient, Shared};

@@ -6,9 +6,9 @@
 //! An outbound-only worker opens the connection itself after its session was refused. The exchange
 //! is the same.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::rpc::directory::SessionLeader;

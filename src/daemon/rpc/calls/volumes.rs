@@ -1,11 +1,11 @@
 //! The RPC with which a worker asks a manager which of its volumes services refer to.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use super::dial_manager;
+use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::error::{RequestError, Responder, reply};

@@ -3,13 +3,13 @@
 //!
 //! The state of an image exists only while a node waits for it or fetches it.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_io::Timer;
 
 use super::{read_view, submit};
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::rpc::Shared;

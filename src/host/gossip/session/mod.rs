@@ -14,7 +14,6 @@
 //! Message content is handled in `compact` and `filter`. This layer only excludes outsiders: a
 //! member with the key can impersonate others.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::MESSAGE_BYTES_MAX;
@@ -22,6 +21,7 @@ use super::counters::{Counter, Counters};
 use super::fragments::{self, Reassembler, Reassembly, UNFRAGMENTED_BYTES_MAX};
 use super::seal::{COUNTER_MAX, DatagramKind, Header, Keys, Salt, SenderKey};
 use super::window::ReplayWindow;
+use crate::base::collections::BTreeMap;
 use crate::base::time::{Span, Time};
 
 /// Maximum datagram size; fits an Ethernet frame with headroom for tunnels.

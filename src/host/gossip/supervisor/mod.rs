@@ -1,6 +1,5 @@
 //! The gossip thread: runs chitchat, restarts it if it exits, and publishes the member list.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -24,6 +23,7 @@ use super::session::SessionLayer;
 use super::shared::SharedState;
 use super::transport::GossipTransport;
 use super::{Member, generation};
+use crate::base::collections::BTreeMap;
 use crate::base::time::{Span, Time};
 use crate::host::os::entropy;
 

@@ -3,7 +3,6 @@
 //! **Invariant:** the user's credentials go only to the registry's own origin and to the token
 //! service that this origin names. Any other host that sends a challenge gets an anonymous token.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use super::agent::{Agents, authority, is_insecure, origin, redirect_target};
 use super::mirror::Mirror;
 use super::response::{Failure, Reply, header, read_body};
 use super::tls::{TlsConnector, is_client_rejected};
+use crate::base::collections::BTreeMap;
 use crate::host::images::auth::{self, Challenge, Credentials, parse_challenge, percent_encode};
 use crate::host::images::error::{ImageError, Result};
 use crate::host::images::manifest;

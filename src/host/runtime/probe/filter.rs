@@ -6,7 +6,6 @@
 //! never started. No process of a task is traced, because stopping it would interrupt its system
 //! calls.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
+use crate::base::collections::BTreeMap;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
 use crate::host::runtime::overlay::create_dir;

@@ -1,11 +1,11 @@
 //! The named volumes of a node, kept in memory so that the event loop can report them without
 //! reading the disk.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_channel::{Receiver, Sender};
 
+use crate::base::collections::BTreeMap;
 use crate::model::volume::NodeVolume;
 use crate::model::volume_copy::Stamp;
 

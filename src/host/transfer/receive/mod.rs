@@ -5,7 +5,6 @@
 
 mod files;
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -22,6 +21,7 @@ use super::protocol::{Channel, FileKind, LinkKey, Message};
 use super::space::Space;
 use super::walk::Walk;
 use crate::archive::{descriptor_path, open_child_on_same_mount};
+use crate::base::collections::BTreeSet;
 use crate::host::os::tree::remove_tree;
 
 /// The kernel's limit on the length of a name.

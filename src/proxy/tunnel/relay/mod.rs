@@ -22,7 +22,7 @@ mod connection;
 mod server;
 mod splice;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
@@ -34,6 +34,7 @@ use self::server::PendingDialBack;
 use self::splice::Splices;
 use super::credentials::TunnelCredentials;
 use super::paths::Path;
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::model::protocol::relay::{RelayRefusal, Service, Token};
 use crate::model::protocol::route::{OverlayKey, OverlayRoute, RelayRole, RelayRoute};

@@ -1,8 +1,7 @@
 //! Progress of a job, whose tasks each run to completion once.
 
-use std::collections::BTreeMap;
-
 use super::{STATES, ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch, state_rank, task_line};
+use crate::base::collections::BTreeMap;
 use crate::cli::output::age::parse_micros;
 use crate::cli::text::short_id;
 use crate::model::engine::task::Task;

@@ -4,9 +4,8 @@
 mod job;
 mod task_errors;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use self::task_errors::{TaskErrors, describe};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
 use crate::cli::output::age::parse_micros;
 use crate::cli::output::{cause, task_pull};

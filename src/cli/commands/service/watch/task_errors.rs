@@ -1,8 +1,7 @@
 //! Reports the task errors that the progress lines do not show, each one once.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{ServiceSnapshot, state_rank};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::output::cause;
 use crate::model::engine::task::Task;
 

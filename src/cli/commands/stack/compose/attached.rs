@@ -1,6 +1,5 @@
 //! `compose up` without `--detach`: follows the logs until the containers exit or the user interrupts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -8,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::project::key_of;
 use super::replicas::{self, exit_code};
 use super::{lifecycle, logs, signals};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::args::compose::Up;
 use crate::cli::args::service::Logs;
 use crate::cli::client::Client;

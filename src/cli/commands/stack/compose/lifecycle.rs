@@ -1,9 +1,8 @@
 //! `compose stop`, `start` and `restart`. They keep the definitions that the cluster has.
 
-use std::collections::BTreeSet;
-
 use super::project::{Deployed, closure, dependencies, key_of};
 use super::replicas;
+use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::{Restart, Start};
 use crate::cli::client::{Client, Payload, retry_on_conflict};
 use crate::cli::commands::service::update;

@@ -1,11 +1,10 @@
 //! `compose ps` and `compose ls`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde_json::{Value, json};
 
 use super::project::{Deployed, key_of};
 use super::replicas::{self, Replica, STATES, exit_code};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::args::compose::{Ls, Ps};
 use crate::cli::client::nodes;
 use crate::cli::commands::container::ls::COMMAND_CHARS;

@@ -1,7 +1,6 @@
 //! Finds the project of a command, and the services that the command names.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::base::nearest::nearest;
 use crate::cli::client::Client;
 use crate::cli::commands::stack::cluster::{self, stack_of};

@@ -1,8 +1,7 @@
 //! `compose pull`, and the flag `--pull`.
 
-use std::collections::BTreeSet;
-
 use super::project::{full_names, load_stack, others};
+use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Pull;
 use crate::cli::args::image::Pull as ImagePull;
 use crate::cli::commands::image;

@@ -1,7 +1,6 @@
 //! Shows each slot of a service as the one container that Docker Compose would have.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::cli::client::Client;
 use crate::cli::commands::stack::cluster;
 use crate::cli::commands::stack::progress::{correct_states, has_ended};

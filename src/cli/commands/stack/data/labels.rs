@@ -3,11 +3,10 @@
 //! The result depends on the file, and on whether a path is a socket, a device, on all nodes or on a
 //! network file system. A path that a service already claims is not examined again.
 
-use std::collections::BTreeSet;
-
 use super::sources::{
     self, constraints, has_label, has_one_copy, host_path, is_relative, task_count,
 };
+use crate::base::collections::BTreeSet;
 use crate::cli::commands::stack::cluster::Cluster;
 use crate::cli::commands::stack::services::{ServicePlan, mounts};
 use crate::model::compose_labels::is_compose;

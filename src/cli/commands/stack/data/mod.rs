@@ -22,11 +22,10 @@ mod sources;
 mod tests;
 mod warnings;
 
-use std::collections::BTreeSet;
-
 use self::group::Group;
 use super::cluster::Cluster;
 use super::services::ServicePlan;
+use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::compose_labels::is_one_off;

@@ -1,13 +1,12 @@
 //! Refuses changes that endanger the data of a service that is no longer in the file: a second
 //! writer beside it, and a rename that leaves its data behind.
 
-use std::collections::BTreeMap;
-
 use super::Input;
 use super::sources::{
     SLOT, has_label, host_path, image_volumes, is_missing, mount_at, source, task_count,
     volume_name,
 };
+use crate::base::collections::BTreeMap;
 use crate::cli::commands::stack::cluster::Cluster;
 use crate::cli::commands::stack::services::{ServicePlan, image_of, mounts};
 use crate::compose::diagnostic::Diagnostics;

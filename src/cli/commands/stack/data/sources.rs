@@ -1,8 +1,8 @@
 //! The volumes and host paths that a service mounts.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::base::collections::BTreeSet;
 use crate::cli::commands::stack::cluster::Cluster;
 use crate::cli::commands::stack::services::{ServicePlan, mounts};
 use crate::model::compose_labels::is_compose;

@@ -2,12 +2,11 @@
 
 mod snapshot;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use self::snapshot::has_failed;
 pub(in crate::cli) use self::snapshot::is_periodic;
 pub(super) use self::snapshot::{Outage, Snapshot, correct_states, has_ended};
 use super::options::Goal;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
 use crate::cli::output::age::{now_micros, parse_micros};
 use crate::cli::output::{cause, task_pull};

@@ -1,7 +1,6 @@
 //! The state of a stack's services and tasks at one time.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
 use crate::cli::commands::stack::cluster;

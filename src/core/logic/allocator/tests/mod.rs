@@ -2,14 +2,13 @@
 
 mod property;
 
-use std::collections::BTreeSet;
-
 use proptest::prelude::*;
 
 use super::{
     AddressError, AddressPicker, DYNAMIC_PORTS, INGRESS, PortError, addresses, network_for, ports,
     vips,
 };
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NetworkId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::logic::store::Store;

@@ -1,11 +1,11 @@
 //! Property tests over service lifecycles: no address is leaked, held twice, or reused before its
 //! worker has released it.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Time, Wall};

@@ -1,7 +1,6 @@
 //! Tests that incremental mesh updates always match a full sync.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::Wall;

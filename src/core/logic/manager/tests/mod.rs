@@ -31,13 +31,13 @@ mod stopped;
 mod volume_moves;
 mod wire;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
 
 use super::Manager;
 use super::io::{Command, Config, Fence, Input, Output, Report};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{ClusterId, NodeId, RequestId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;

@@ -2,13 +2,13 @@
 //!
 //! The file of a released feature level never changes. A new level adds a file.
 
-use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;
 
 use expect_test::expect_file;
 use serde::de::DeserializeOwned;
 
+use crate::base::collections::BTreeSet;
 use crate::base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };

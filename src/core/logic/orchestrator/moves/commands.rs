@@ -1,8 +1,7 @@
 //! Starts moves and changes their phases. Each command becomes one log entry.
 
-use std::collections::BTreeSet;
-
 use super::plan::{self, node_name};
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::transaction::Transaction;

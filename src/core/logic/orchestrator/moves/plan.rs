@@ -2,8 +2,7 @@
 //!
 //! Errors are messages for the user.
 
-use std::collections::BTreeSet;
-
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::orchestrator::transaction::{SlotKey, Transaction, satisfies_constraints};

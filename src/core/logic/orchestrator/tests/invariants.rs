@@ -1,8 +1,7 @@
 //! Invariants checked after every reconcile.
 
-use std::collections::BTreeMap;
-
 use super::{Harness, SERVICE};
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::logic::orchestrator::{Transaction, jobs, restart, update, volumes};

@@ -29,7 +29,6 @@ mod placement;
 mod property;
 mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
@@ -39,6 +38,7 @@ use super::{
     RestartChain, ServiceState, Transaction, adopt, final_status, jobs, move_task, orphan_all,
     reconcile, remove_all, status,
 };
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time, Wall};

@@ -1,8 +1,7 @@
 //! Tests of allocation during placement: task addresses, virtual IPs, named generic resources and
 //! volume affinity.
 
-use std::collections::BTreeMap;
-
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Time, Wall};

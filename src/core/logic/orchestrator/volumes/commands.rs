@@ -1,11 +1,10 @@
 //! Changes claims at the user's request. Errors are messages for the user.
 
-use std::collections::BTreeSet;
-
 use super::{
     add_claim, claimable_data, copies, highest_generation, identity, is_available, is_remote,
     node_name, tasks_using,
 };
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::orchestrator::moves;
 use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};

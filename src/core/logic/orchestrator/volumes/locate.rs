@@ -4,12 +4,11 @@
 //! A task's own data comes first. Without any, it goes to the data of its group, or else to the
 //! group's tasks. The first task of a group prefers a node that suits all members.
 
-use std::collections::BTreeSet;
-
 use super::{
     copies, generation_on, identity, image_volumes, is_available, is_on_claimed_node, is_remote,
     local_data, node_name, service_claim,
 };
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, TaskId};
 use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
 use crate::logic::volumes::{LocalData, named_mounts, shared_data};

@@ -21,7 +21,7 @@ mod identity;
 mod image_volumes;
 mod locate;
 
-use std::collections::BTreeSet;
+use crate::base::collections::BTreeSet;
 
 pub(crate) use self::commands::{execute, release};
 pub(super) use self::identity::problem;

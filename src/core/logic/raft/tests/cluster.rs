@@ -20,11 +20,12 @@
 //! show                        each member's state
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Write as _;
 
 use super::display;
 use super::member::{Member, id};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::{Span, Time};
 use crate::logic::raft::Raft;

@@ -151,7 +151,9 @@ fn truncated_messages_are_rejected() {
 }
 
 fn payload() -> impl Strategy<Value = Payload> {
-    let ids = || proptest::collection::btree_set(any::<u64>().prop_map(id), 0..4);
+    let ids = || {
+        proptest::collection::vec(any::<u64>().prop_map(id), 0..4).prop_map(FromIterator::from_iter)
+    };
     prop_oneof![
         Just(Payload::Noop),
         (ids(), ids())

@@ -20,12 +20,12 @@
 
 mod claims;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{
     HELD_PREFIX, LocalState, REPORTED_VERSION, ReturningNode, apply, hold_reason, is_reconstructed,
 };
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, ResourceId, ServiceId};
 use crate::base::time::Wall;
 use crate::logic::mesh::MeshRecord;

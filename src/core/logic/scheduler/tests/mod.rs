@@ -4,10 +4,10 @@ mod property;
 mod ranking;
 mod rebalance;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{NodeTable, Overlay, TASKS_PER_NODE_MAX, reservations_still_fit};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::fixture;

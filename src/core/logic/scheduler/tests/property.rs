@@ -1,10 +1,9 @@
 //! Property tests that compare the node table and its overlay with simple reference models.
 
-use std::collections::BTreeMap;
-
 use proptest::prelude::*;
 
 use super::node;
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::fixture;

@@ -1,9 +1,9 @@
 //! Tests of node ranking: spread, placement preferences, failures and memory use.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Harness, node, placed};
+use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::fixture;

@@ -1,12 +1,12 @@
 //! Property tests that compare the store with a simple model, and compare stores that reached the
 //! same index in different ways.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{
     ClusterId, ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };

@@ -32,7 +32,6 @@ mod networks;
 mod property;
 mod script_helpers;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -45,6 +44,7 @@ use super::io::{
     RecoveredContainer, RecoveredTask, RefusedPort,
 };
 use super::{HealthCheck, Worker};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;

@@ -1,7 +1,6 @@
 //! Randomized tests of the worker, with arbitrary host events and session loss. Checks the
 //! invariants after each step, and that nothing remains once all tasks are removed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,6 +8,7 @@ use proptest::prelude::*;
 
 use super::fake_host::{Container, TaskDir};
 use super::{config, fence, network, task};
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;

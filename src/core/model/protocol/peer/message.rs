@@ -1,12 +1,12 @@
 //! The messages of the peer protocol, with their encoding and size limits.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use super::{
     BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
     Joined, LogsRequest, Refusal, Registration, Renewed, SessionUpdate, TaskLine, Welcome,
 };
+use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
 use crate::model::encoding::wire;
 use crate::model::encoding::wire::{Frame, Kind, WireError};

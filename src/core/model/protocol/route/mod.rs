@@ -7,11 +7,12 @@
 //! overlay routes, at most [`BACKENDS_MAX`] backends each, no port 0, and no task twice behind one
 //! listener.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+
+use crate::base::collections::BTreeMap;
 
 pub use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX, RESOLVER_ADDRESS, caller_name};
 pub use self::overlay::{

@@ -1,6 +1,5 @@
 //! The persistent state of each volume's latest transfer on this node, and the requests in progress.
 
-use std::collections::BTreeMap;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::{ClusterId, TaskId};
 use crate::host::disk::state_file;
