@@ -1,9 +1,9 @@
 //! Maps internal errors to Docker's HTTP status codes and messages.
 
-use crate::base::error_chain;
+use crate::daemon::error::RequestError;
 use crate::daemon::executor::logs::LogsError;
-use crate::daemon::exports::{ErrorKind, ImageError, RuntimeError};
-use crate::daemon::handle::{CommandError, RequestError};
+use crate::logic::manager::io::CommandError;
+use crate::model::host_error::{ErrorKind, HostError};
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,9 +72,9 @@ impl From<RequestError> for ApiError {
     }
 }
 
-impl From<ImageError> for ApiError {
-    fn from(error: ImageError) -> Self {
-        let status = match error.kind() {
+impl From<HostError> for ApiError {
+    fn from(error: HostError) -> Self {
+        let status = match error.kind {
             // Docker does not distinguish a missing repository from denied access.
             ErrorKind::NotFound | ErrorKind::Denied => 404,
             ErrorKind::Conflict => 409,
@@ -82,32 +82,14 @@ impl From<ImageError> for ApiError {
             ErrorKind::NoSpace => 507,
             ErrorKind::Unavailable | ErrorKind::Damaged | ErrorKind::Internal => 500,
         };
-        Self::new(status, error_chain::format(&error))
-    }
-}
-
-impl From<RuntimeError> for ApiError {
-    fn from(error: RuntimeError) -> Self {
-        let text = error_chain::format(&error);
-        let status = match &error {
-            RuntimeError::Volume(_) if text.contains("no such volume") => 404,
-            RuntimeError::Volume(_) if text.contains("volume is in use") => 409,
-            RuntimeError::Volume(_) => 400,
-            RuntimeError::File { source, .. }
-                if source.kind() == std::io::ErrorKind::StorageFull =>
-            {
-                507
-            }
-            _ => 500,
-        };
-        Self::new(status, text)
+        Self::new(status, error.message)
     }
 }
 
 impl From<LogsError> for ApiError {
     fn from(error: LogsError) -> Self {
         match error {
-            LogsError::Read(error) => error.into(),
+            LogsError::Read(error) => HostError::from(error).into(),
             LogsError::Node(text) => Self::new(503, text),
         }
     }

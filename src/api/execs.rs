@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_channel::{Receiver, Sender, TryRecvError, WeakSender};
 
 use super::detach_keys::DetachKeys;
-use super::engine::Engine;
 use super::errors::ApiError;
 use crate::base::id::NodeId;
+use crate::daemon::engine::Engine;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
 use crate::model::engine::exec as json;

@@ -2,7 +2,7 @@
 //! `router` maps them to routes, `handlers` call the daemon, and `convert` translates between model
 //! types and JSON.
 //!
-//! This module makes no cluster decisions; the manager does, behind [`engine::Engine`]. Only
+//! This module makes no cluster decisions; the manager does, behind [`Engine`]. Only
 //! `server` depends on tiny_http, so it can be replaced in one file.
 //!
 //! **Threads.** One for the front end, tiny_http's own, and at most [`server::WORKERS_MAX`] handler
@@ -12,7 +12,6 @@ mod access;
 mod cluster_view;
 pub mod convert;
 mod detach_keys;
-pub mod engine;
 pub mod errors;
 mod execs;
 mod failed_lookups;
@@ -38,10 +37,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
 use crate::base::api_access::{ApiAccess, ApiView};
+use crate::daemon::engine::Engine;
 use crate::daemon::options::PEER_SOCKET;
 use access::Access;
 use cluster_view::ClusterView;
-use engine::Engine;
 use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
 use front::{Clients, Limits, SocketKind};

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use smol::LocalExecutor;
 
-use super::engine::Engine;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
-use crate::daemon::handle::View;
+use crate::daemon::engine::Engine;
 use crate::daemon::rpc::RpcClient;
+use crate::logic::manager::io::View;
 use crate::model::engine::task::{PullStatus, Task};
 use crate::model::node::NodeState;
 use crate::model::task::MESSAGE_PULLING;

@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::engine::membership::Membership;
 use super::handle::{Handle, Shared, SwarmState};
 use super::host::Host;
 use super::storage::records;

@@ -10,8 +10,8 @@
 //! lifecycle                  init, join, restore, unlock, leave, shutdown
 //! event_loop                 routes events between the components
 //! image_gc                   removes images under disk pressure
-//! diagnosis                  probes other nodes for `skep check --cluster`
-//! backup, handle, event      the interface for API threads, and the loop's queue
+//! engine                     the interface for the API
+//! handle, event              what API threads share with the loop, and the loop's queue
 //! manager                    the manager, its Raft log and pending commands
 //! sessions, security         sessions between nodes; the CA and autolock
 //! moves                      performs the operations of volume moves
@@ -24,16 +24,14 @@
 //! requests, status, node_info, options, error, sink
 //! ```
 
-pub mod backup;
 pub mod config;
-pub mod diagnosis;
 mod discovery;
-mod error;
+pub mod engine;
+pub mod error;
 mod event;
 pub mod event_log;
 mod event_loop;
 pub mod executor;
-pub mod exports;
 pub mod handle;
 mod host;
 mod image_gc;
@@ -43,12 +41,12 @@ mod manager;
 mod moves;
 pub mod node_info;
 pub mod options;
-mod requests;
+pub mod requests;
 pub mod rpc;
 mod security;
 mod sessions;
 mod sink;
-mod status;
+pub mod status;
 mod storage;
 
 use std::io;

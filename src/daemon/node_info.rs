@@ -214,7 +214,8 @@ fn is_device(kind: FileType) -> bool {
 /// Maps `uname -m` output to Docker's platform names, as used for image selection.
 #[must_use]
 pub(crate) fn platform(machine: &str) -> Platform {
-    let images::Platform { os, architecture, variant } = images::Platform::from_kernel(machine);
+    let images::Platform { os, architecture, variant } =
+        images::Platform::for_binary(std::env::consts::ARCH, machine);
     Platform { os, arch: architecture, variant }
 }
 

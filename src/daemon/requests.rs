@@ -23,7 +23,7 @@ pub(crate) const COMMAND_TIMEOUT_SECS: u64 = 30;
 /// How long a command is retried without a leader. Longer than an election takes.
 pub(crate) const LEADERLESS_TIMEOUT: Span = Span::from_secs(6);
 
-/// A request and its response channel. The method of `Handle` that sends it documents it.
+/// A request and its response channel. The method in `engine` that sends it documents it.
 #[derive(Debug)]
 pub(crate) enum Request {
     Command { command: Command, reply_tx: Responder<Reply> },

@@ -17,8 +17,7 @@ use crate::host::os::failpoint::Point;
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
 use crate::model::protocol::control::parts::changes;
 use crate::model::protocol::control::{
-    Applied, Hello, Identity, Message, PeerStats, PortError, RefusalReason, RouteStats, Shutdown,
-    Totals, Welcome,
+    Applied, DataplaneStats, Hello, Identity, Message, PortError, RefusalReason, Shutdown, Welcome,
 };
 use crate::model::protocol::route::RouteTable;
 
@@ -94,17 +93,6 @@ struct ProxyConnection {
     errors: Vec<PortError>,
     /// The node credentials last sent to the proxy.
     identity: Option<Identity>,
-}
-
-/// All counters of the proxy.
-#[derive(Clone, Debug, Default)]
-pub struct DataplaneStats {
-    /// Process-wide counters.
-    pub totals: Totals,
-    /// Per-listener counters.
-    pub routes: Vec<RouteStats>,
-    /// Counters for connections to other nodes' proxies.
-    pub peers: Vec<PeerStats>,
 }
 
 impl Dataplane {

@@ -27,7 +27,7 @@ use nix::unistd::{ForkResult, fork};
 use skep::base::id::{ClusterId, NodeId};
 use skep::base::time::Wall;
 use skep::host::disk::{LogKey, Wal};
-use skep::host::images::{ImageStore, Limits, Platform, RegistryConfig};
+use skep::host::images::{ImageStore, Limits, RegistryConfig, host_platform};
 use skep::host::peers::{Clocks, Endpoint, ExpectedPeer, Listener};
 use skep::host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
 use skep::model::encoding::wire::{Entry, LogRecord};
@@ -88,7 +88,7 @@ fn check_wal_recovery(dir: &Path) {
 fn check_image_unpack(dir: &Path, image: &Path) {
     let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
     let config = RegistryConfig { limits, ..RegistryConfig::default() };
-    let store = ImageStore::open(dir, Platform::host(), config).unwrap();
+    let store = ImageStore::open(dir, host_platform(), config).unwrap();
     store.load(fs::File::open(image).unwrap(), &mut |_| {}).unwrap();
     let layers = store.layers(&store.resolve("packed:1").unwrap()).unwrap();
     let [upper, lower] = &layers[..] else { panic!("two layers: {layers:?}") };

@@ -20,11 +20,12 @@ use smol::LocalExecutor;
 
 use super::live_nodes;
 use crate::api::Api;
-use crate::api::engine::Engine;
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
+use crate::daemon::engine::Engine;
 use crate::daemon::event_log::{EVENTS_MAX, Record};
-use crate::daemon::handle::{SwarmState, View};
+use crate::daemon::handle::SwarmState;
+use crate::logic::manager::io::View;
 use crate::model::engine::event::EventMessage;
 use crate::model::event::{Event, Kind, Scope};
 use crate::model::task::Task;

@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use smol::LocalExecutor;
 
-use super::engine::Engine;
 use crate::base::id::NodeId;
+use crate::daemon::engine::Engine;
 use crate::daemon::event_log::Cursor;
-use crate::daemon::handle::{SwarmState, View};
+use crate::daemon::handle::SwarmState;
 use crate::daemon::rpc::ContainerQuery;
+use crate::logic::manager::io::View;
 use crate::model::engine::container::ContainerSummary;
 use crate::model::node::NodeState;
 

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::as_written::{AS_WRITTEN_LEVEL, AsWritten};
 
 /// The patch from `normalised` to `written`. Empty if the cluster cannot store one yet.

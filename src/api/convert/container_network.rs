@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::network::mac_address;
 use super::service;
 use crate::base::collections::BTreeMap;
-use crate::daemon::exports::Container;
+use crate::logic::worker::Container;
 use crate::model::compose_labels::{EXPOSE, parse_ports};
 use crate::model::engine::container::{
     EndpointSettings, NetworkSettings, PortBinding, PortMap, SummaryPort,

@@ -1,13 +1,14 @@
 //! Converts images to Engine API JSON.
 
 use crate::base::collections::BTreeMap;
-use crate::daemon::exports::{BuildStep, Distribution, ImageRecord, PullEvent, Removed};
 use crate::model::engine::container_spec::HealthConfig;
 use crate::model::engine::image as json;
 use crate::model::engine::reflect::json_keys;
 use crate::model::engine::stream::{ProgressDetail, ProgressMessage};
 use crate::model::engine::{Empty, Labels};
 use crate::model::image::digest::Digest;
+use crate::model::image::record::ImageRecord;
+use crate::model::image::report::{BuildStep, Distribution, PullEvent, Removed};
 
 use super::int;
 

@@ -3,7 +3,7 @@
 use super::as_written;
 use crate::base::collections::BTreeMap;
 use crate::base::id::NetworkId;
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::engine::{Driver, Labels, Version};
 use crate::model::engine::{network as json, task as json_task};
 use crate::model::network::{GWBRIDGE, HOST, Network};

@@ -2,7 +2,8 @@
 
 use crate::api::errors::ApiError;
 use crate::base::base64;
-use crate::daemon::handle::{Tokens, View};
+use crate::daemon::requests::Tokens;
+use crate::logic::manager::io::View;
 use crate::model::engine::Version;
 use crate::model::engine::node as json;
 use crate::model::engine::swarm::TlsInfo;

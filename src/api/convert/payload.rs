@@ -6,7 +6,7 @@ use super::validate::invalid;
 use crate::api::errors::ApiError;
 use crate::base::base64;
 use crate::base::id::{ConfigId, SecretId};
-use crate::daemon::handle::Payload;
+use crate::logic::manager::io::Payload;
 use crate::model::engine::Driver;
 use crate::model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
 use crate::model::engine::payload::PayloadSpec;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crate::api::version::ApiVersion;
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::engine::service as json;
 use crate::model::engine::{Empty, Version};
 use crate::model::node::NodeState;

@@ -7,7 +7,7 @@ use super::service_spec;
 use super::validate::invalid;
 use super::{as_written, service};
 use crate::api::errors::ApiError;
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::engine::Driver;
 use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::ServiceSpec;

@@ -2,7 +2,7 @@
 
 use super::{as_written, nanos};
 use crate::base::time::Span;
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::as_written::AsWritten;
 use crate::model::cluster::Cluster;
 use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN};

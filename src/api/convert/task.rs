@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::api::version::API_VERSION;
 use crate::base::collections::BTreeMap;
 use crate::base::id::ServiceId;
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::engine::Version;
 use crate::model::engine::task as json;
 use crate::model::service::Service;

@@ -17,7 +17,8 @@ use crate::api::query::decode;
 use crate::api::router::{Route, route};
 use crate::api::version::split;
 use crate::base::id::NodeId;
-use crate::daemon::handle::{RequestError, SwarmState};
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::SwarmState;
 
 /// Where an authorized request goes.
 pub(super) enum Destination {

@@ -7,13 +7,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::container;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::archive::{self, ArchiveError, ExtractOptions, Owner, Packer, Rename};
 use crate::base::base64;
-use crate::daemon::exports::{ContainerFs, ReadOnly};
+use crate::daemon::engine::Engine;
+use crate::daemon::engine::containers::ContainerFiles;
 use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat, go_file_mode};
 
 const TAR: &str = "application/x-tar";
@@ -24,7 +24,7 @@ struct Target<'a> {
     container_name: &'a str,
     /// Whether the task's spec names a user.
     has_user: bool,
-    fs: ContainerFs,
+    fs: ContainerFiles,
     path: ContainerPath,
 }
 
@@ -69,11 +69,9 @@ pub(super) fn put(
 ) -> Result<Reply, ApiError> {
     let target = Target::new(engine, name, request)?;
     let directory = target.open("/")?;
-    match target.fs.read_only(&directory).map_err(|error| target.error(error))? {
-        Some(ReadOnly::Root) => Err(ApiError::new(403, "container rootfs is marked read-only")),
-        Some(ReadOnly::Mount) => Err(ApiError::new(403, "mounted volume is marked read-only")),
-        None => Ok(()),
-    }?;
+    if let Some(refusal) = target.fs.write_refusal(&directory).map_err(|it| target.error(it))? {
+        return Err(ApiError::new(403, refusal));
+    }
     // As in Docker, the flag has no effect on a container without a configured user.
     let owner = match request.query.flag("copyUIDGID").then(|| target.fs.user()).transpose()? {
         Some((uid, gid)) if target.has_user || (uid, gid) != (0, 0) => Owner::Fixed(uid, gid),
@@ -86,7 +84,7 @@ pub(super) fn put(
         may_change_type: !request.query.flag("noOverwriteDirNonDir"),
     };
     let body = archive::decompress(request.body()).map_err(ArchiveError::Read)?;
-    archive::extract(body, &target.fs.tree, options)?;
+    archive::extract(body, target.fs.tree(), options)?;
     Ok(Reply::empty(200))
 }
 
@@ -97,7 +95,7 @@ impl<'a> Target<'a> {
             return Err(ApiError::invalid("bad parameter: path cannot be empty"));
         }
         let task = container::find(engine, name)?.task;
-        let Some(fs) = engine.runtime()?.container_fs(task.id)? else {
+        let Some(fs) = engine.container(task.id)?.files()? else {
             let message = format!(
                 "container {name} is not running: skep copies files only from and to running \
                  containers; to reach a volume, use a running task that mounts it"
@@ -110,7 +108,7 @@ impl<'a> Target<'a> {
 
     fn open(&self, suffix: &str) -> Result<File, ApiError> {
         let path = format!("{}{suffix}", self.path.absolute);
-        self.fs.tree.open(path.as_bytes()).map_err(|error| self.error(error))
+        self.fs.tree().open(path.as_bytes()).map_err(|error| self.error(error))
     }
 
     fn stat(&self, file: &File) -> Result<PathStat, ApiError> {

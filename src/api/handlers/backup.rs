@@ -2,11 +2,11 @@
 
 use std::io::Read;
 
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::backup::Backups;
+use crate::daemon::engine::Engine;
+use crate::daemon::engine::backup::Backups;
 use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
 use crate::model::engine::restore::UNCONFIRMED_HEADER;
 

@@ -1,13 +1,14 @@
 //! Volumes and bind sources of the whole cluster: listing their copies, and changing claims.
 
 use super::node;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::id::NodeId;
-use crate::daemon::exports::volume_usage::{self, VolumeCopy, problems};
-use crate::daemon::handle::{Command, CommandError, RequestError, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::logic::manager::io::{Command, CommandError, View};
+use crate::logic::volume_usage::{self, VolumeCopy, problems};
 use crate::model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};
 use crate::model::node::{Availability, NodeState};
 use crate::model::volume::{ClaimCommand, is_bind};

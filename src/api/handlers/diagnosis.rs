@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
-use crate::daemon::diagnosis::Diagnosis;
-use crate::daemon::exports::volume_usage::problems;
-use crate::daemon::handle::{RequestError, SwarmState};
+use crate::daemon::engine::Engine;
+use crate::daemon::engine::diagnosis::Diagnosis;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::SwarmState;
+use crate::logic::volume_usage::problems;
 use crate::model::engine::diagnosis::{Member, Membership};
 use crate::model::node::{Node, NodeState};
 

@@ -2,17 +2,17 @@
 
 use super::{container, volume};
 use crate::api::convert::{self, int};
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::daemon::exports::ImageRecord;
+use crate::daemon::engine::Engine;
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::disk_usage::DiskUsage;
 use crate::model::engine::image::ImageSummary;
 use crate::model::engine::volume::{UsageData, Volume};
 use crate::model::image::digest::Digest;
+use crate::model::image::record::ImageRecord;
 
 /// The values of the `type` parameter.
 const TYPES: [&str; 4] = ["build-cache", "container", "image", "volume"];
@@ -76,7 +76,7 @@ fn images(records: &[ImageRecord], containers: &[ContainerSummary]) -> (Vec<Imag
 /// The volumes with their sizes. Clients count one without references as reclaimable, so a volume
 /// that `prune` would keep for a service has one reference.
 fn volumes(engine: &dyn Engine) -> Result<Vec<Volume>, ApiError> {
-    let usage = engine.runtime()?.volume_usage()?;
+    let usage = engine.volume_data()?.usage()?;
     let unused = usage.iter().filter(|it| it.tasks == 0).map(|it| it.volume.name.clone());
     // Without a manager's response, `prune` removes nothing.
     let prunable = volume::unreferenced(engine, unused.collect()).unwrap_or_default();

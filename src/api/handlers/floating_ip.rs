@@ -2,10 +2,10 @@
 
 use std::net::Ipv4Addr;
 
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::base::id::NodeId;
-use crate::daemon::handle::View;
+use crate::daemon::engine::Engine;
+use crate::logic::manager::io::View;
 use crate::model::cluster::Cluster;
 use crate::model::floating_ip::{FloatingIp, LEVEL, ProbeReport, Usage, format_mac};
 use crate::model::node::{Node, NodeState};

@@ -9,24 +9,21 @@ use super::prune::{self, PruneFilter};
 use super::registry_auth;
 use crate::api::Api;
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::base::collections::BTreeSet;
-use crate::daemon::exports::{
-    ErrorKind, ImageError, ImageRecord, InUse, LoadedName, Platform, PullEvent, Removed, TaskUse,
-};
+use crate::daemon::engine::Engine;
 use crate::model::engine::image::{ImagesPruneReport, LOADED_NOT_IN_REGISTRY};
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
 use crate::model::event::{Event, Kind, Scope};
+use crate::model::host_error::{ErrorKind, HostError};
+use crate::model::image::platform::Platform;
+use crate::model::image::record::ImageRecord;
 use crate::model::image::reference::{DEFAULT_DOMAIN, Reference};
+use crate::model::image::report::{LoadedName, PullEvent, Removed};
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];
-
-/// Placeholder container that marks every image as in use when usage is unknown.
-const UNKNOWN_CONTAINER: &str = "unknown";
 
 /// `GET /images/json`.
 pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
@@ -111,25 +108,20 @@ pub(super) fn remove(
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let (in_use, before) = (used_images(engine, TaskUse::History), engine.images().list());
-    let removed = engine.images().remove(name, request.query.flag("force"), &in_use)?;
+    let before = engine.images().list();
+    let removed = engine.images().remove(name, request.query.flag("force"))?;
     publish_removals(engine, &before, &removed);
     Ok(Reply::json(&removed.iter().map(convert::image::removed).collect::<Vec<_>>()))
 }
 
-/// `POST /images/prune`. Removes only untagged images unless `dangling=false`. Keeps the last
-/// two images that each service ran on this node, so that a rollback needs no registry. A copy for
-/// failover has no tag, so it also keeps the untagged images that services refer to.
+/// `POST /images/prune`. Removes only untagged images unless `dangling=false`.
 pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&PRUNE_FILTERS)?;
     let filter = PruneFilter::parse(&filters, jiff::Timestamp::now())?;
     let all = filters.boolean("dangling")? == Some(false);
-    let referenced = if all { BTreeSet::new() } else { engine.referenced_untagged_images() };
-    let is_excluded = |it: &ImageRecord| {
-        referenced.contains(&it.id) || !filter.selects(&it.config.labels, created(&it.created))
-    };
-    let (in_use, before) = (used_images(engine, TaskUse::Recent), engine.images().list());
-    let report = engine.images().prune(all, &is_excluded, &in_use)?;
+    let selects = |it: &ImageRecord| filter.selects(&it.config.labels, created(&it.created));
+    let before = engine.images().list();
+    let report = engine.images().prune(all, &selects)?;
     publish_removals(engine, &before, &report.removed);
     prune::publish(engine, Kind::Image, report.bytes);
     Ok(Reply::json(&ImagesPruneReport {
@@ -154,19 +146,6 @@ fn publish_removals(engine: &dyn Engine, before: &[ImageRecord], removed: &[Remo
         }
     });
     engine.events().publish(events);
-}
-
-/// Returns the callback that the image store calls under its lock to get the images in use. On
-/// error, every image counts as in use.
-fn used_images(engine: &dyn Engine, at_least: TaskUse) -> impl Fn() -> InUse {
-    let all: Vec<_> = engine.images().list().into_iter().map(|image| image.id).collect();
-    move || match engine.images_in_use(at_least) {
-        Ok(used) => used,
-        Err(error) => {
-            log::error!("cannot determine which images are in use, so none is removed: {error}");
-            all.iter().map(|id| (*id, UNKNOWN_CONTAINER.to_owned())).collect()
-        }
-    }
 }
 
 /// `POST /images/create?fromImage=&tag=`: pulls an image and streams the progress.
@@ -195,17 +174,10 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
         let mut lines = ProgressWriter { out, error: None };
         let (images, platform) = (api.engine.images(), platform.as_ref());
         let mut on_event = |event| lines.event(event);
-        images.collect_if_needed();
-        let result = images.pull_for(
-            platform,
-            &reference,
-            credentials.as_ref(),
-            &disconnected,
-            &mut on_event,
-        );
+        let result =
+            images.pull(platform, &reference, credentials.as_ref(), &disconnected, &mut on_event);
         match result {
-            Ok(_image) => {
-                images.collect_if_needed();
+            Ok(()) => {
                 let tagged = reference.clone().with_default_tag();
                 api.engine.events().publish([event("pull", &tagged, &reference.familiar_name())]);
                 lines.finish()
@@ -222,7 +194,6 @@ pub(super) fn load(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<
     }
     let quiet = request.query.flag("quiet");
     let mut events = Vec::new();
-    engine.images().collect_if_needed();
     let loaded = engine.images().load(request.body(), &mut |event| {
         // Buffer progress until the upload ends: a client does not read while it is still sending.
         let is_notice = event.id.is_none();
@@ -230,7 +201,6 @@ pub(super) fn load(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<
             events.push(event);
         }
     })?;
-    engine.images().collect_if_needed();
     for name in &loaded {
         engine.events().publish(match name {
             LoadedName::Tag(tag) => {
@@ -271,13 +241,13 @@ pub(super) fn distribution(
     let manifest = api.engine.images().distribution(&reference, credentials.as_ref());
     // The user wants to see the error of a registry that the name spells out, and may have a login
     // for a repository of their own.
-    let is_expected = |error: &ImageError| {
+    let is_expected = |error: &HostError| {
         reference.domain() == DEFAULT_DOMAIN
-            && (error.kind() != ErrorKind::Denied || reference.path().starts_with("library/"))
+            && (error.kind != ErrorKind::Denied || reference.path().starts_with("library/"))
     };
     if manifest.as_ref().is_err_and(is_expected) && request.is_from_skep() {
         let tag = reference.clone().with_default_tag().canonical();
-        if api.engine.images().inventory().iter().any(|it| it.loaded && it.tags.contains(&tag)) {
+        if api.engine.images().is_loaded(tag) {
             return Err(ApiError::new(409, LOADED_NOT_IN_REGISTRY));
         }
     }

@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 use crate::api::errors::ApiError;
 use crate::api::query::{Filters, parse_timestamp};
 use crate::base::duration::parse_duration;
-use crate::daemon::exports::ImageRecord;
+use crate::model::image::record::ImageRecord;
 
 /// Bounds on an image's creation time. Both are exclusive, as in Docker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,12 +3,10 @@
 use std::io::BufWriter;
 
 use super::image::{event, platforms};
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::base::error_chain;
-use crate::daemon::exports::ImageError;
+use crate::daemon::engine::Engine;
 use crate::model::engine::image::ARCHIVE_SIZE_HEADER;
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -26,20 +24,12 @@ pub(super) fn save(
     if names.is_empty() {
         return Err(ApiError::invalid("no image to save: the parameter names is missing"));
     }
-    let archive = engine.images().save(&names, &platforms(request)?)?;
-    engine.events().publish(archive.ids().iter().map(|id| event("save", id, id)));
-    let names = names.join(", ");
+    let (ids, bytes, write) = engine.images().save(&names, &platforms(request)?)?;
+    engine.events().publish(ids.iter().map(|id| event("save", id, id)));
     Ok(Reply::Stream {
         content_type: "application/x-tar",
-        headers: vec![(ARCHIVE_SIZE_HEADER, archive.bytes().to_string())],
-        write: Box::new(move |out| {
-            // The status is already sent, so the client sees only a truncated body.
-            archive.write_to(&mut BufWriter::with_capacity(CHUNK_BYTES, out)).inspect_err(|error| {
-                if let Some(error) = error.get_ref().and_then(|e| e.downcast_ref::<ImageError>()) {
-                    let cause = error_chain::format(error);
-                    log::error!("cannot save {names:?}: {cause}; pull or load the image again");
-                }
-            })
-        }),
+        headers: vec![(ARCHIVE_SIZE_HEADER, bytes.to_string())],
+        // The status is already sent, so after an error the client sees only a truncated body.
+        write: Box::new(move |out| write(&mut BufWriter::with_capacity(CHUNK_BYTES, out))),
     })
 }

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use crate::api::Api;
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::respond::Reply;
-use crate::daemon::handle::{RequestError, SwarmState, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::SwarmState;
+use crate::logic::manager::io::View;
 use crate::model::engine::task::LocalTasks;
 use crate::model::task::Task;
 

@@ -13,15 +13,16 @@ use std::time::{Duration, Instant};
 
 use super::{container, local, service, task};
 use crate::api::Api;
-use crate::api::engine::{Engine, LogSource};
 use crate::api::errors::ApiError;
 use crate::api::query::Query;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::daemon::executor::logs::LinesNext;
-use crate::daemon::handle::{RequestError, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::daemon::executor::logs::{LinesNext, LogSource};
+use crate::logic::manager::io::View;
 use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, MULTIPLEXED_STREAM, RAW_STREAM, StdStream,
 };
@@ -394,7 +395,7 @@ impl LogStream<'_> {
         }
         match self.engine.logs(node, request) {
             Ok(source) => self.open.push(OpenSource { node, tasks, source, next_line: None }),
-            Err(error) => self.record_failure(node, &tasks, &error.message),
+            Err(error) => self.record_failure(node, &tasks, &ApiError::from(error).message),
         }
     }
 
@@ -434,7 +435,7 @@ impl LogStream<'_> {
                     }
                     Err(error) => {
                         let OpenSource { node, tasks, .. } = self.open.swap_remove(at);
-                        self.record_failure(node, &tasks, &error.message);
+                        self.record_failure(node, &tasks, &ApiError::from(error).message);
                         continue;
                     }
                 }

@@ -3,12 +3,14 @@
 use super::prune::{self, PruneFilter};
 use crate::api::convert::as_written;
 use crate::api::convert::network::{DRIVER, detailed, is_host, network};
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::handle::{Command, Reply as Done, SwarmState, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::handle::SwarmState;
+use crate::logic::manager::io::Reply as Done;
+use crate::logic::manager::io::{Command, View};
 use crate::model::engine::network as json;
 use crate::model::event::Kind;
 use crate::model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};

@@ -1,13 +1,13 @@
 //! Node endpoints: list, inspect, update, remove.
 
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find_described};
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_usage;
-use crate::daemon::handle::{Command, View};
+use crate::daemon::engine::Engine;
+use crate::logic::manager::io::{Command, View};
+use crate::logic::volume_usage;
 use crate::model::engine::node as json;
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::node::{Availability, Node, NodeSpec, NodeState, Role};

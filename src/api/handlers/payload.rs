@@ -5,14 +5,15 @@
 use crate::api::convert::as_written;
 use crate::api::convert::payload::{TEMPLATE_DRIVER, drivers_with_options, parse};
 use crate::api::convert::validate::invalid;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::base64;
 use crate::base::id::{ConfigId, Id, SecretId};
-use crate::daemon::handle::{self, Command, View};
+use crate::daemon::engine::Engine;
+use crate::logic::manager::io as manager;
+use crate::logic::manager::io::{Command, View};
 use crate::model::as_written::AsWritten;
 use crate::model::engine::payload::{self as json, PayloadComparison};
 use crate::model::engine::{Created, Driver, Labels, Version};
@@ -81,7 +82,7 @@ pub(super) fn create(
         PayloadKind::Secret => Command::CreateSecret(new),
         PayloadKind::Config => Command::CreateConfig(new),
     };
-    let handle::Reply::Created { id } = engine.command(command)? else {
+    let manager::Reply::Created { id } = engine.command(command)? else {
         return Err(ApiError::new(500, format!("the manager did not return the {kind}'s ID")));
     };
     Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))

@@ -7,18 +7,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::registry_auth;
 use super::service_image::{pin, platforms, platforms_of_copy};
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::{Api, convert};
-use crate::daemon::exports::loaded_tags::{self, Choice};
-use crate::daemon::exports::{
-    Distribution, ErrorKind, ImageCopy, ImageError, Survey, copies, pulled_tags,
-};
-use crate::daemon::handle::View;
+use crate::daemon::engine::Engine;
+use crate::logic::images::pulled as pulled_tags;
+use crate::logic::images::tags::{self as loaded_tags, Choice};
+use crate::logic::images::{ImageCopy, Survey, copies};
+use crate::logic::manager::io::View;
 use crate::model::engine::task::{Platform, TaskSpec};
+use crate::model::host_error::{ErrorKind, HostError};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
+use crate::model::image::report::Distribution;
 use crate::model::service::Service;
 
 /// Which images may replace the tag.
@@ -137,13 +138,13 @@ fn known_platforms(
 /// `response` from the registry, a worker's copy counts only if no node has another one.
 fn checked_platforms(
     copy: &ImageCopy<'_>,
-    response: Option<Result<Distribution, ImageError>>,
+    response: Option<Result<Distribution, HostError>>,
     needs_proof: bool,
     is_undisputed: bool,
 ) -> Option<Vec<Platform>> {
     let is_usable = match response {
         Some(Ok(found)) => return Some(platforms(found)),
-        Some(Err(error)) if error.kind() != ErrorKind::Unavailable => !needs_proof,
+        Some(Err(error)) if error.kind != ErrorKind::Unavailable => !needs_proof,
         Some(Err(_)) | None => !needs_proof || is_undisputed,
     };
     is_usable.then(|| platforms_of_copy(copy))
@@ -174,13 +175,12 @@ pub(super) fn require(
 pub(super) fn loaded_image_warning(engine: &dyn Engine, template: &TaskSpec) -> Option<String> {
     let image = image_of(template)?;
     let (digest, tag) = (image.digest()?, image.without_digest());
-    let mut held = engine.images().inventory().into_iter();
-    let loaded = held.find(|it| it.original && it.tags.contains(&tag.canonical()))?;
-    (loaded.digest != digest).then(|| {
+    let loaded = engine.images().loaded_here(tag.canonical())?;
+    (loaded != digest).then(|| {
         format!(
             "The service does not use the image that was loaded as {tag} on this node. Name it as \
              {tag}@{}, or remove it with 'skep image rm'.",
-            loaded.digest
+            loaded
         )
     })
 }

@@ -5,12 +5,12 @@ use jiff::Timestamp;
 
 use super::container;
 use super::image_filter::parse_time;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::query::Filters;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::time::Wall;
+use crate::daemon::engine::Engine;
 use crate::model::engine::Labels;
 use crate::model::engine::disk_usage::{BuildPruneReport, ContainersPruneReport};
 use crate::model::event::{Event, Kind, Scope};
@@ -71,7 +71,7 @@ pub(super) fn containers(engine: &dyn Engine, request: &ApiRequest<'_>) -> Resul
         let mut labels = engine.container_details(task).spec.labels;
         labels.extend(task.container_labels());
         if filter.selects(&labels, timestamp(task.meta.created)) {
-            report.space_reclaimed += engine.runtime()?.remove_writable_layer(task.id)?;
+            report.space_reclaimed += engine.container(task.id)?.remove_writable_layer()?;
         }
     }
     publish(engine, Kind::Container, report.space_reclaimed);

@@ -1,14 +1,16 @@
 //! Registry credentials: the `X-Registry-Auth` header, logins, and the cluster's stored credentials.
 
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::base64;
-use crate::daemon::exports::ErrorKind;
-use crate::daemon::handle::{self, Command, CommandError, RequestError, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::logic::manager::io as manager;
+use crate::logic::manager::io::{Command, CommandError, View};
 use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
 use crate::model::engine::system::AuthResponse;
+use crate::model::host_error::ErrorKind;
 use crate::model::image::reference::{Reference, registry_of};
 use crate::model::protocol::delivery::LEVEL as REPLICATION_LEVEL;
 use crate::model::resource::Resource;
@@ -49,9 +51,7 @@ pub(super) fn login(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result
             status: "Login Succeeded".to_owned(),
             identity_token: String::new(),
         })),
-        Err(error) if error.kind() == ErrorKind::Denied => {
-            Err(ApiError::new(401, error.to_string()))
-        }
+        Err(error) if error.kind == ErrorKind::Denied => Err(ApiError::new(401, error.to_string())),
         Err(error) => Err(error.into()),
     }
 }
@@ -71,7 +71,7 @@ pub(super) fn write_service(
     image: &str,
     write: Command,
     warnings: &mut Vec<String>,
-) -> Result<handle::Reply, ApiError> {
+) -> Result<manager::Reply, ApiError> {
     let Some(credentials) = from_header(request)? else {
         return Ok(engine.command(write)?);
     };

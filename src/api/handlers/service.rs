@@ -3,17 +3,18 @@
 use super::{registry_auth, service_data, service_image};
 use crate::api::Api;
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
 use crate::api::request::{ApiRequest, decode_json};
 use crate::api::respond::Reply;
-use crate::daemon::exports::check_task_spec;
-use crate::daemon::exports::volume_usage::{
+use crate::daemon::engine::Engine;
+use crate::daemon::engine::containers::check_task_spec;
+use crate::logic::manager::io as manager;
+use crate::logic::manager::io::{Command, View};
+use crate::logic::volume_usage::{
     copy_choice_warning, dropped_data_warning, problems, start_first_warning,
 };
-use crate::daemon::handle::{self, Command, View};
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use crate::model::local_data::LABEL_NAMESPACE;
@@ -82,10 +83,10 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
-        handle::Reply::Created { id } => {
+        manager::Reply::Created { id } => {
             Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
         }
-        handle::Reply::Done | handle::Reply::View(_) => Err(unexpected_reply()),
+        manager::Reply::Done | manager::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
@@ -144,8 +145,8 @@ pub(super) fn update(
     let image = next.unwrap_or(&service.spec).task.container.image.clone();
     let command = Command::UpdateService { id: service.id, version, spec };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
-        handle::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
-        handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected_reply()),
+        manager::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
+        manager::Reply::Created { .. } | manager::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
@@ -154,15 +155,15 @@ pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, Api
     let view = engine.view()?;
     let id = lookup(&view, name_or_id)?.id;
     match engine.command(Command::RemoveService { id })? {
-        handle::Reply::Done => Ok(Reply::empty(200)),
-        handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected_reply()),
+        manager::Reply::Done => Ok(Reply::empty(200)),
+        manager::Reply::Created { .. } | manager::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
 /// Refuses settings with which every task would be rejected. An error that the `current` spec has
 /// too is allowed, so that a service that an older release accepted can still be scaled or stopped.
 fn check_task(next: &TaskSpec, current: Option<&TaskSpec>) -> Result<(), ApiError> {
-    let error_of = |task| check_task_spec(task).err().map(|error| error.to_string());
+    let error_of = |task| check_task_spec(task).err();
     match error_of(next) {
         Some(error) if current.and_then(error_of).as_ref() != Some(&error) => {
             Err(ApiError::invalid(error))

@@ -6,9 +6,10 @@ use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_usage::{copy_choice_warning, start_first_warning};
-use crate::daemon::exports::{check_task_spec, preview};
-use crate::daemon::handle::RequestError;
+use crate::daemon::engine::containers::check_task_spec;
+use crate::daemon::error::RequestError;
+use crate::logic::manager::preview;
+use crate::logic::volume_usage::{copy_choice_warning, start_first_warning};
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 
 /// Treats the spec as an update if a service has its name, and otherwise as a new service. With
@@ -26,7 +27,7 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let passed_over = || present_image::loaded_image_warning(engine, template);
     warnings.extend(kept.or_else(|| passed_over().filter(|_| !is_explained)));
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?.into_spec();
-    check_task_spec(&spec.task).map_err(|error| ApiError::invalid(error.to_string()))?;
+    check_task_spec(&spec.task).map_err(ApiError::invalid)?;
     let mut update = spec.clone();
     if let Some(replaced) = current.filter(|_| http_request.query.flag("replace")) {
         update.mode = replaced.spec.mode;

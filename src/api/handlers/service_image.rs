@@ -13,16 +13,18 @@ use std::time::Instant;
 
 use crate::api::Api;
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, TaskId};
-use crate::daemon::exports::loaded_tags::{self, Choice};
-use crate::daemon::exports::{Distribution, ImageCopy, ImageRecord};
-use crate::daemon::handle::View;
+use crate::daemon::engine::Engine;
+use crate::logic::images::ImageCopy;
+use crate::logic::images::tags::{self as loaded_tags, Choice};
+use crate::logic::manager::io::View;
 use crate::model::engine::task::{Platform, TaskSpec};
+use crate::model::image::record::ImageRecord;
 use crate::model::image::reference::Reference;
+use crate::model::image::report::Distribution;
 use crate::model::node::NodeState;
 use crate::model::service::Service;
 
@@ -139,8 +141,8 @@ fn apply_fallback(
 ) -> Result<Option<String>, String> {
     let store = engine.images();
     let current = service.map_or("", |service| service.spec.task.container.image.as_str());
-    let local = store.resolve_for_task(&requested.canonical()).ok();
-    let running = store.resolve_for_task(current).ok();
+    let local = store.resolve_for_task(&requested.canonical());
+    let running = store.resolve_for_task(current);
     let remedy = "To use each node's own copy of the tag instead, pass --no-resolve-image.";
     match choose_fallback(requested, current, local.as_ref(), running.as_ref()) {
         Fallback::KeepCurrent => {
@@ -261,7 +263,7 @@ mod tests {
             repo_digests: Vec::new(),
             created: format!("{year}-01-01T00:00:00Z"),
             size: 0,
-            platform: crate::daemon::exports::Platform::linux("amd64", ""),
+            platform: crate::model::image::platform::Platform::linux("amd64", ""),
             config: Default::default(),
             layers: Vec::new(),
         }

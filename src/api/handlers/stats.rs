@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{container, usage};
+use super::container;
 use crate::api::Api;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::base::id::TaskId;
-use crate::daemon::exports::ContainerReader;
 use crate::model::engine::stats::Stats;
 
 /// Time between samples, as in Docker.
@@ -36,7 +35,7 @@ pub(super) fn get(api: &Arc<Api>, name: &str, request: &ApiRequest<'_>) -> Resul
         task: container.task.id,
         name: format!("/{}", container.task.display_name()),
         pid: container.pid,
-        node_memory: usage::node(engine).node.memory_total,
+        node_memory: engine.usage().node.memory_total,
     };
     let first = sampler.sample(None)?;
     if stream {
@@ -62,8 +61,8 @@ struct Sampler {
 impl Sampler {
     /// Takes a sample. For a container that is not running, it has only the ID and the name.
     fn sample(&self, previous: Option<Stats>) -> Result<Stats, ApiError> {
-        let runtime = self.api.engine.runtime()?;
-        let read = |pid| ContainerReader::new(runtime, self.task, pid).stats(self.node_memory);
+        let container = self.api.engine.container(self.task)?;
+        let read = |pid| container.stats(pid, self.node_memory);
         let empty = || Stats { read: ZERO_TIME.to_owned(), ..Stats::default() };
         let (current, previous) = match self.pid.and_then(read) {
             Some(current) => (current, previous.unwrap_or_else(empty)),

@@ -1,15 +1,15 @@
 //! The `/swarm` endpoints: inspect, `init`, `join`, `update`, `unlock`, `unlockkey`, `leave`.
 
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::time::Span;
-use crate::daemon::handle::{
-    Command, CommandError, InitRequest, JoinRequest, LockChange, RequestError, SwarmState, Tokens,
-    TrustChange,
-};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::SwarmState;
+use crate::daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
+use crate::logic::manager::io::{Command, CommandError};
 use crate::model::cluster::{BootstrapOptions, ClusterSpec, FEATURE_LEVEL};
 use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::engine::swarm as json;

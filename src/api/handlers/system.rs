@@ -2,16 +2,18 @@
 
 use super::container;
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::api::version::{API_VERSION, API_VERSION_MIN};
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
-use crate::daemon::exports::volume_usage::problems;
-use crate::daemon::handle::NodeAddresses;
-use crate::daemon::handle::{HostInfo, SwarmState, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::engine::membership::NodeAddresses;
+use crate::daemon::handle::SwarmState;
+use crate::daemon::node_info::HostInfo;
+use crate::logic::manager::io::View;
+use crate::logic::volume_usage::problems;
 use crate::model::engine::Labels;
 use crate::model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,
@@ -93,13 +95,13 @@ const TWO_MANAGERS_WARNING: &str = "WARNING: Running Swarm in a two-manager conf
 pub(super) fn info(engine: &dyn Engine, wants_holder: bool) -> Result<Reply, ApiError> {
     let host = engine.host_info();
     let mut info = base_info(host);
-    add_registries(&mut info.registry_config, engine);
+    engine.images().describe_registries(&mut info.registry_config);
     if engine.applies_apparmor() {
         info.security_options.insert(0, "name=apparmor".to_owned());
     }
     info.debug = log::max_level() >= log::LevelFilter::Debug;
     info.images = engine.images().list().len() as u64;
-    info.warnings = engine.warnings().iter().map(|it| format!("WARNING: {it}")).collect();
+    info.warnings = engine.warnings().iter().map(|it| format!("WARNING: {}", it.text)).collect();
     count_containers(&mut info, engine);
     match engine.swarm() {
         SwarmState::Active { node, manager: true, .. } => {
@@ -129,27 +131,6 @@ pub(super) fn info(engine: &dyn Engine, wants_holder: bool) -> Result<Reply, Api
         SwarmState::Locked => info.swarm.local_node_state = "locked".to_owned(),
     }
     Ok(Reply::json(&info))
-}
-
-/// Adds the insecure registries and the mirrors. `Mirrors` lists only those of Docker Hub.
-fn add_registries(config: &mut RegistryConfig, engine: &dyn Engine) {
-    let settings = engine.images().registry_config();
-    for name in &settings.insecure {
-        if name.contains('/') {
-            config.insecure_registry_cidrs.push(name.clone());
-            continue;
-        }
-        let index = IndexConfig { name: name.clone(), ..IndexConfig::default() };
-        config.index_configs.insert(name.clone(), index);
-    }
-    for mirror in &settings.mirrors {
-        let (name, url) = (mirror.registry().to_owned(), mirror.url().to_owned());
-        if name == "docker.io" {
-            config.mirrors.push(url.clone());
-        }
-        let index = IndexConfig { name: name.clone(), secure: true, ..IndexConfig::default() };
-        config.index_configs.entry(name).or_insert(index).mirrors.push(url);
-    }
 }
 
 /// The host information that does not depend on swarm membership.

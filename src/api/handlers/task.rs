@@ -12,7 +12,7 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ServiceId};
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
 

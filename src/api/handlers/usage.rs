@@ -1,20 +1,18 @@
 //! `GET /skep/usage`: the resource usage of this node and all its containers in one response.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use super::container::{self, Container};
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::exports::{ContainerReader, node_usage};
-use crate::model::engine::usage::{ContainerUsage, Usage};
+use crate::daemon::engine::Engine;
+use crate::model::engine::usage::ContainerUsage;
 use crate::model::task::Task;
 
 /// `GET /skep/usage`.
 pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let mut usage = node(engine);
+    let mut usage = engine.usage();
     if request.query.flag_or("containers", true) {
         let containers = containers(engine, usage.node.memory_total)?;
         usage.containers = Some(containers.into_iter().map(|(_, usage)| usage).collect());
@@ -22,19 +20,13 @@ pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply
     Ok(Reply::json(&usage))
 }
 
-/// This node's usage, without containers.
-pub(in crate::api) fn node(engine: &dyn Engine) -> Usage {
-    node_usage(Path::new(&engine.host_info().data_root))
-}
-
 /// The tasks that run on this node, with their usage. Empty outside a swarm.
 pub(in crate::api) fn containers(
     engine: &dyn Engine,
     node_memory: u64,
 ) -> Result<Vec<(Arc<Task>, ContainerUsage)>, ApiError> {
-    let runtime = engine.runtime()?;
     let read = |Container { task, pid, .. }| {
-        let usage = ContainerReader::new(runtime, task.id, pid?).usage(node_memory)?;
+        let usage = engine.container(task.id).ok()?.usage(pid?, node_memory)?;
         let name = task.display_name();
         Some((task, ContainerUsage { name, ..usage }))
     };

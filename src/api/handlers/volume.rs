@@ -1,15 +1,17 @@
 //! Volume endpoints for this node: list, inspect, create, remove, prune.
 
 use super::prune::{self, PruneFilter};
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::collections::BTreeSet;
-use crate::daemon::exports::{Volume, volume_usage};
-use crate::daemon::handle::{RequestError, SwarmState};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::SwarmState;
+use crate::logic::volume_usage;
 use crate::model::engine::volume as json;
 use crate::model::event::{Event, Kind, Scope};
+use crate::model::local_volume::Volume;
 use crate::model::volume::is_anonymous;
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
@@ -62,7 +64,7 @@ pub(super) fn data_status(
     if name.is_empty() {
         return Err(ApiError::invalid("the parameter name needs a volume or an absolute path"));
     }
-    Ok(Reply::json(&engine.runtime()?.data_status(name, request.query.flag("size"))?))
+    Ok(Reply::json(&engine.volume_data()?.status(name, request.query.flag("size"))?))
 }
 
 /// `POST /volumes/create`. Returns the existing volume if the name is taken.
@@ -88,18 +90,10 @@ pub(super) fn remove(
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
+    let force = request.query.flag("force");
     match find_volume(engine, name) {
-        Ok(_) => {
-            if let (false, Ok(runtime)) = (request.query.flag("force"), engine.runtime()) {
-                runtime.volumes().check_not_frozen(name)?;
-            }
-            destroy(engine, name)?;
-        }
-        Err(_) if request.query.flag("force") => {
-            if let Ok(runtime) = engine.runtime() {
-                runtime.volumes().remove_staging_copy(name)?;
-            }
-        }
+        Ok(_) => _ = destroy(engine, name, force)?,
+        Err(_) if force => engine.volume_data()?.remove_staging_copy(name)?,
         Err(error) => return Err(error),
     }
     Ok(Reply::empty(204))
@@ -128,7 +122,7 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
     })?;
     let mut report = json::VolumesPruneReport::default();
     for name in candidates {
-        match destroy(engine, &name) {
+        match destroy(engine, &name, true) {
             Ok(bytes) => {
                 report.space_reclaimed += bytes;
                 report.volumes_deleted.push(name);
@@ -141,8 +135,8 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
 }
 
 /// Removes a volume and returns the number of bytes freed.
-fn destroy(engine: &dyn Engine, name: &str) -> Result<u64, ApiError> {
-    let bytes = engine.volume_remove(name)?;
+fn destroy(engine: &dyn Engine, name: &str, even_if_frozen: bool) -> Result<u64, ApiError> {
+    let bytes = engine.volume_remove(name, even_if_frozen)?;
     engine.events().publish([event("destroy", name)]);
     Ok(bytes)
 }

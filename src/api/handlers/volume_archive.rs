@@ -10,13 +10,12 @@ use std::time::{Duration, Instant};
 
 use super::{container, volume};
 use crate::api::Api;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::archive::{ArchiveError, Backup};
-use crate::base::error_chain;
-use crate::daemon::exports::{ImportError, Pause, VolumeContent};
+use crate::daemon::engine::Engine;
+use crate::daemon::engine::volumes::Export;
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
 use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
 
@@ -29,11 +28,11 @@ pub(super) fn export(
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let content = api.engine.runtime()?.volumes().open_content(name)?;
-    let headers = vec![(EXPORT_SIZE_HEADER, Backup::estimate(&content.path).to_string())];
+    let (bytes, export) = api.engine.volume_data()?.open(name)?;
+    let headers = vec![(EXPORT_SIZE_HEADER, bytes.to_string())];
     let (api, name, pauses) = (Arc::clone(api), name.to_owned(), !request.query.flag("noPause"));
     let write = Box::new(move |out: &mut StreamWriter| {
-        let Err(error) = write_export(api.engine.as_ref(), &name, &content, pauses, out) else {
+        let Err(error) = write_export(api.engine.as_ref(), &name, export, pauses, out) else {
             return Ok(());
         };
         log::warn!("the export of volume {name} failed: {}", error.message);
@@ -43,27 +42,27 @@ pub(super) fn export(
     Ok(Reply::Stream { content_type: MULTIPLEXED_STREAM, headers, write })
 }
 
-fn write_export(
-    engine: &dyn Engine,
+fn write_export<'a>(
+    engine: &'a dyn Engine,
     name: &str,
-    content: &VolumeContent,
+    mut export: Export<'a>,
     pauses: bool,
     out: &mut StreamWriter,
 ) -> Result<(), ApiError> {
     let io_error = |error: io::Error| ApiError::new(500, error.to_string());
-    let (runtime, containers) = (engine.runtime()?, container::list_local(engine));
-    let pause = pauses.then(|| runtime.pause_writers(name)).transpose().map_err(|error| {
-        let cause = error.full_text();
+    let (data, containers) = (engine.volume_data()?, container::list_local(engine));
+    let paused = pauses.then(|| data.pause_writers(name, &mut export));
+    let paused = paused.transpose().map_err(|cause| {
         ApiError::new(500, format!("{cause}; --no-pause exports without pausing the writers"))
     })?;
-    check_unchanged(content, pause.as_ref())?;
-    for id in pause.iter().flat_map(Pause::tasks) {
+    export.check_unchanged()?;
+    for id in paused.iter().flatten() {
         let known = containers.iter().flatten().find(|it| it.task.id == *id);
         let task = known.map_or(id.to_string(), |it| it.task.container_name());
         let notice = format!("Paused task {task} until the export ends");
         write_frame(out, StdStream::Stderr, notice.as_bytes()).map_err(io_error)?;
     }
-    let mut backup = Backup::new(content.directory.try_clone().map_err(io_error)?)?;
+    let mut backup = Backup::new(export.directory().map_err(io_error)?)?;
     let (mut chunk, mut renewed) = (Vec::new(), Instant::now());
     loop {
         chunk.clear();
@@ -74,22 +73,12 @@ fn write_export(
         write_frame(out, StdStream::Stdout, &chunk).map_err(io_error)?;
         if renewed.elapsed() >= RENEW_INTERVAL {
             renewed = Instant::now();
-            check_unchanged(content, pause.as_ref())?;
+            export.check_unchanged()?;
         }
     }
-    check_unchanged(content, pause.as_ref())?;
-    drop(pause);
+    export.check_unchanged()?;
+    drop(export);
     write_frame(out, StdStream::Stdout, &backup.trailer()).map_err(io_error)
-}
-
-fn check_unchanged(content: &VolumeContent, pause: Option<&Pause<'_>>) -> Result<(), ApiError> {
-    if !content.is_current() {
-        return Err(ApiError::new(409, "the volume was removed or replaced during the export"));
-    }
-    pause.map_or(Ok(()), Pause::renew).map_err(|error| {
-        let cause = error_chain::format(&error);
-        ApiError::new(409, format!("the archive would be inconsistent: {cause}; try again"))
-    })
 }
 
 fn write_frame(out: &mut StreamWriter, stream: StdStream, payload: &[u8]) -> io::Result<()> {
@@ -105,15 +94,11 @@ pub(super) fn import(
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let may_replace = request.query.flag("replace");
-    let imported = engine.runtime()?.import_volume(name, request.body(), may_replace);
-    let is_new = imported.map_err(|error| match error {
-        ImportError::Conflict(message) => ApiError::new(409, message),
-        ImportError::Archive(error) => {
+    let is_new =
+        engine.volume_data()?.import(name, request.body(), may_replace)?.map_err(|error| {
             let ApiError { status, message } = error.into();
             ApiError::new(status, format!("nothing was imported into volume {name}: {message}"))
-        }
-        ImportError::Runtime(error) => error.into(),
-    })?;
+        })?;
     engine.events().publish(is_new.then(|| volume::event("create", name)));
     Ok(Reply::empty(if is_new { 201 } else { 204 }))
 }

@@ -2,13 +2,14 @@
 
 use super::node;
 use crate::api::Api;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_moves;
-use crate::daemon::exports::volume_moves::io::Progress;
-use crate::daemon::handle::{Command, CommandError, RequestError, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::logic::manager::io::{Command, CommandError, View};
+use crate::logic::volume_moves;
+use crate::logic::volume_moves::io::Progress;
 use crate::model::engine::volume as json;
 use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
 

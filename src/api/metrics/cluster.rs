@@ -2,7 +2,8 @@
 
 use super::text::Exposition;
 use crate::api::convert;
-use crate::daemon::handle::{ManagerStatus, View};
+use crate::daemon::status::ManagerStatus;
+use crate::logic::manager::io::View;
 use crate::model::node::{Availability, NodeState, Role};
 
 pub(super) fn write(out: &mut Exposition, manager: &ManagerStatus) {

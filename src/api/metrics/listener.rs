@@ -15,9 +15,9 @@ use smol::io::{AsyncReadExt, AsyncWriteExt};
 use smol::{LocalExecutor, Task};
 
 use super::{CONTENT_TYPE, collect};
-use crate::api::engine::Engine;
 use crate::api::front::timeout_at;
 use crate::base::http_request::{Head, HeadError};
+use crate::daemon::engine::Engine;
 
 /// At this limit, a new connection closes the oldest one.
 const CONNECTIONS_MAX: usize = 32;

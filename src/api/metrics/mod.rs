@@ -11,10 +11,10 @@ mod proxy;
 mod text;
 
 use self::text::Exposition;
-use super::engine::Engine;
 use super::errors::ApiError;
 use super::handlers::usage;
 use super::respond::Reply;
+use crate::daemon::engine::Engine;
 use crate::daemon::handle::SwarmState;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -28,7 +28,7 @@ pub(super) fn get(engine: &dyn Engine) -> Reply {
 /// All metrics in the text format.
 fn collect(engine: &dyn Engine) -> String {
     let mut out = Exposition::default();
-    let (state, usage) = (engine.swarm(), usage::node(engine).node);
+    let (state, usage) = (engine.swarm(), engine.usage().node);
     node::write_identity(&mut out, state, &engine.host_info().description);
     node::write_usage(&mut out, &usage);
     let swarm = match state {

@@ -1,8 +1,7 @@
 //! The metrics of this node's proxy.
 
 use super::text::Exposition;
-use crate::daemon::exports::DataplaneStats;
-use crate::model::protocol::control::{PeerStats, RouteStats};
+use crate::model::protocol::control::{DataplaneStats, PeerStats, RouteStats};
 
 /// A metric's name, its help text and how to read its value.
 type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);

@@ -17,14 +17,17 @@ pub mod firewall;
 #[allow(clippy::unwrap_used, reason = "only tests use the sample objects")]
 pub mod fixture;
 pub mod floating_ip;
+pub mod host_error;
 pub mod host_path;
 pub mod image;
 pub mod local_data;
+pub mod local_volume;
 pub mod name;
 pub mod network;
 pub mod node;
 pub mod object;
 pub mod payload;
+pub mod process;
 pub mod protocol;
 pub mod resource;
 pub mod restore;

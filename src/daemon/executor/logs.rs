@@ -41,13 +41,19 @@ pub enum LinesNext {
 
 /// Why reading logs failed. `Display` gives the user-facing message.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LogsError {
+pub enum LogsError {
     /// A local log file could not be read.
     #[error(transparent)]
     Read(#[from] RuntimeError),
     /// The remote node failed or is unreachable.
     #[error("{0}")]
     Node(String),
+}
+
+/// The logs of one node's tasks, line by line, the oldest first.
+pub trait LogSource: Send {
+    /// The next line; with `follow` waits up to `wait` for one.
+    fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError>;
 }
 
 /// Logs of tasks of this node, merged by time.
@@ -64,6 +70,22 @@ struct OpenLog {
     peeked: Option<LogLine>,
 }
 
+impl LogSource for LocalLogs {
+    /// Returns the oldest available line. Waits up to `wait` for one if a log may still grow.
+    fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
+        if !self.read_ahead(Duration::ZERO)? && !self.read_ahead(wait)? {
+            return Ok(if self.open.is_empty() { LinesNext::End } else { LinesNext::Idle });
+        }
+        let lines = self.open.iter_mut().filter(|open| open.peeked.is_some());
+        let oldest = lines.min_by_key(|open| open.peeked.as_ref().map(|line| line.time_ns));
+        let line = oldest.and_then(|open| open.peeked.take().map(|line| (open.task, line)));
+        Ok(line.map_or(LinesNext::Idle, |(task, line)| {
+            let LogLine { is_stderr, time_ns, text } = line;
+            LinesNext::Line(TaskLine { task, is_stderr, time_ns, text })
+        }))
+    }
+}
+
 impl LocalLogs {
     /// Opens the logs.
     pub(crate) fn open(runtime: &Runtime, request: &LogsRequest) -> Result<Self, LogsError> {
@@ -78,20 +100,6 @@ impl LocalLogs {
             Ok(OpenLog { task: *task, reader, peeked: None })
         });
         Ok(Self { open: open.collect::<Result<_, LogsError>>()? })
-    }
-
-    /// Returns the oldest available line. Waits up to `wait` for one if a log may still grow.
-    pub(crate) fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
-        if !self.read_ahead(Duration::ZERO)? && !self.read_ahead(wait)? {
-            return Ok(if self.open.is_empty() { LinesNext::End } else { LinesNext::Idle });
-        }
-        let lines = self.open.iter_mut().filter(|open| open.peeked.is_some());
-        let oldest = lines.min_by_key(|open| open.peeked.as_ref().map(|line| line.time_ns));
-        let line = oldest.and_then(|open| open.peeked.take().map(|line| (open.task, line)));
-        Ok(line.map_or(LinesNext::Idle, |(task, line)| {
-            let LogLine { is_stderr, time_ns, text } = line;
-            LinesNext::Line(TaskLine { task, is_stderr, time_ns, text })
-        }))
     }
 
     /// Buffers the next line of each log. Returns whether any line is buffered.
@@ -173,17 +181,13 @@ pub(crate) struct RemoteLogs {
     is_live: bool,
 }
 
-impl RemoteLogs {
-    pub(crate) const fn new(messages: Receiver<LogMessage>) -> Self {
-        Self { messages, lines: VecDeque::new(), is_live: false }
-    }
-
+impl LogSource for RemoteLogs {
     /// Returns the next line. Waits for the node's backlog, so that it can be merged with those of
     /// other nodes; after that, waits up to `wait`.
     ///
     /// # Errors
     /// If the node is unreachable or the connection fails.
-    pub(crate) fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
+    fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
         let deadline = Instant::now() + if self.is_live { wait } else { FIRST_RESPONSE_TIMEOUT };
         loop {
             if let Some(line) = self.lines.pop_front() {
@@ -201,6 +205,12 @@ impl RemoteLogs {
                 None => return Err(LogsError::Node("the node did not respond".to_owned())),
             }
         }
+    }
+}
+
+impl RemoteLogs {
+    pub(crate) const fn new(messages: Receiver<LogMessage>) -> Self {
+        Self { messages, lines: VecDeque::new(), is_live: false }
     }
 
     /// Receives the next message, or `None` if there is none by `deadline`.

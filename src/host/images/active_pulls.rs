@@ -2,10 +2,10 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-use super::pull::PullEvent;
 use super::store::ImageStore;
 use crate::base::collections::BTreeMap;
 use crate::model::engine::task::PullStatus;
+use crate::model::image::report::PullEvent;
 
 /// The running pulls, by the image name in the task's spec. The executor runs one pull per name.
 pub(super) type ActivePulls = BTreeMap<String, PullState>;

@@ -6,24 +6,10 @@ use std::time::Duration;
 use super::auth::Credentials;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
-use super::platform::Platform;
 use super::registry::{RegistryConfig, Session};
 use super::store::ImageStore;
-use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
-
-/// A resolved reference, for `GET /distribution/{name}/json`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Distribution {
-    /// Media type of the manifest or index.
-    pub media_type: String,
-    /// Digest of the manifest or index.
-    pub digest: Digest,
-    /// Its size in bytes.
-    pub size: u64,
-    /// The supported platforms.
-    pub platforms: Vec<Platform>,
-}
+use crate::model::image::report::Distribution;
 
 /// Timeout for each step of resolving a reference.
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(5);

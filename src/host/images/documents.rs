@@ -8,11 +8,11 @@ use super::blobs::verify;
 use super::decode::digest_of;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Descriptor, Document, Manifest};
-use super::platform::Platform;
 use super::registry::Session;
 use super::sources::{Attempt, Peer, Sources, Transfer};
 use super::store::Inner;
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
 use crate::model::image::reference::Reference;
 
 /// Read buffer size for documents.

@@ -11,7 +11,7 @@ use ureq::Body;
 use ureq::http::{Response, StatusCode};
 
 use super::blobs::{COPY_BYTES, verify};
-use super::error::{ErrorKind, ImageError, Result};
+use super::error::{ImageError, Result};
 use super::fetch_layers::{Progress, Pull};
 use super::manifest::Descriptor;
 use super::partial::PartialBlob;
@@ -20,6 +20,7 @@ use super::sources::{Attempt, Peer, Transfer};
 use super::store::FetchSlot;
 use super::tail::{Tail, Written};
 use super::throughput::{Throughput, ThroughputMeter};
+use crate::model::host_error::ErrorKind;
 
 /// Maximum requests to the registry per blob, regardless of progress.
 const REGISTRY_ATTEMPTS_MAX: u32 = 100;

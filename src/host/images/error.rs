@@ -10,31 +10,11 @@ use crate::archive::ArchiveError;
 use crate::base::error_chain;
 use crate::base::units::human_size_3;
 use crate::host::disk::state_file::StateFileError;
+use crate::model::host_error::{ErrorKind, HostError};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::ReferenceError;
 
 pub type Result<T> = std::result::Result<T, ImageError>;
-
-/// The error category that callers branch on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorKind {
-    /// There is no such image, tag or repository (404).
-    NotFound,
-    /// The image is in use or the name is ambiguous (409).
-    Conflict,
-    /// The request, archive or manifest is invalid (400).
-    Invalid,
-    /// The registry denied access (Docker responds with 404 or 500).
-    Denied,
-    /// The disk is full; works again when there is space.
-    NoSpace,
-    /// The registry is unreachable or misbehaving; retryable.
-    Unavailable,
-    /// A file of the store is damaged.
-    Damaged,
-    /// Any other host failure.
-    Internal,
-}
 
 /// Error from an image operation.
 #[derive(Debug, thiserror::Error)]
@@ -244,6 +224,12 @@ pub enum ImageError {
     /// A state file is from another release, or a value cannot be encoded.
     #[error(transparent)]
     State(StateFileError),
+}
+
+impl From<ImageError> for HostError {
+    fn from(error: ImageError) -> Self {
+        Self { kind: error.kind(), message: error_chain::format(&error) }
+    }
 }
 
 impl From<StateFileError> for ImageError {

@@ -22,12 +22,12 @@ use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::manifest::Descriptor;
 use super::partial::PartialBlob;
-use super::pull::PullEvent;
 use super::sources::Sources;
 use super::store::{Claim, FetchSlot, Inner};
 use super::tail::{Tail, TailReader, Written};
 use crate::base::error_chain;
 use crate::model::image::digest::Digest;
+use crate::model::image::report::PullEvent;
 
 /// Progress events are dropped while this many events are queued for the caller.
 const EVENTS_MAX: usize = 64;

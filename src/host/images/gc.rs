@@ -16,37 +16,12 @@ use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::image::digest::Digest;
+use crate::model::image::record::ImageRecord;
 use crate::model::image::reference::Reference;
+use crate::model::image::report::{PruneReport, Removed};
 
 /// Images that containers need, each with the id of one such container.
 pub type InUse = BTreeMap<Digest, String>;
-
-/// One step of a removal, as Docker reports it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Removed {
-    /// A name was removed: `Untagged: nginx:alpine`.
-    Untagged(String),
-    /// An image or a layer was deleted: `Deleted: sha256:…`.
-    Deleted(Digest),
-}
-
-impl std::fmt::Display for Removed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Untagged(name) => write!(f, "Untagged: {name}"),
-            Self::Deleted(digest) => write!(f, "Deleted: {digest}"),
-        }
-    }
-}
-
-/// What a prune did.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PruneReport {
-    /// The steps in order.
-    pub removed: Vec<Removed>,
-    /// Bytes reclaimed from blobs and layers.
-    pub bytes: u64,
-}
 
 /// Unreferenced data, moved to `tmp` and deleted on drop, outside the lock.
 #[derive(Default)]
@@ -91,7 +66,7 @@ impl ImageStore {
     pub fn prune(
         &self,
         all: bool,
-        keep: &dyn Fn(&record::ImageRecord) -> bool,
+        keep: &dyn Fn(&ImageRecord) -> bool,
         in_use: &dyn Fn() -> InUse,
     ) -> Result<PruneReport> {
         let (mut report, orphans) = {

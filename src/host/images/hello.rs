@@ -15,12 +15,13 @@ use serde_json::json;
 use super::decode::{HashingReader, digest_of};
 use super::error::{ImageError, Result};
 use super::manifest::read_configuration;
-use super::pull::PullEvent;
-use super::record::{ImageRecord, LayerRecord, StoredImage};
+use super::record::StoredImage;
 use super::store::{Claim, ImageStore};
 use crate::base::time::Wall;
 use crate::model::image::digest::Digest;
+use crate::model::image::record::{ImageRecord, LayerRecord};
 use crate::model::image::reference::HELLO_NAME;
+use crate::model::image::report::PullEvent;
 
 /// The image that this process last built, and its source binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

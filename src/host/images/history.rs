@@ -1,31 +1,12 @@
 //! The build steps of an image, from its configuration.
 
 use super::error::{ImageError, Result};
-use super::platform::Platform;
-use super::record::ImageRecord;
 use super::store::ImageStore;
 use crate::model::engine::reflect::json_keys;
 use crate::model::image::digest::Digest;
-
-/// One step of an image's build.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BuildStep {
-    /// RFC 3339.
-    pub created: Option<String>,
-    /// The instruction.
-    pub created_by: Option<String>,
-    pub comment: Option<String>,
-    /// The step changed only the configuration.
-    empty_layer: bool,
-    /// The size of the step's layer.
-    pub bytes: u64,
-}
-json_keys!(BuildStep {
-    created: "created",
-    created_by: "created_by",
-    comment: "comment",
-    empty_layer: "empty_layer"
-});
+use crate::model::image::platform::Platform;
+use crate::model::image::record::ImageRecord;
+use crate::model::image::report::BuildStep;
 
 #[derive(Default)]
 struct RawConfiguration {

@@ -6,12 +6,12 @@ use std::io;
 use std::sync::Arc;
 
 use super::error::{ImageError, Result};
-use super::platform::Platform;
 use super::record::Origin;
 use super::store::{ImageStore, not_found};
 use super::variants::Variant;
 use crate::base::collections::BTreeMap;
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
 
 /// An image whose root document is stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]

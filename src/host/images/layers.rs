@@ -11,13 +11,14 @@ use nix::unistd::syncfs;
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
-use super::record::{self, LayerRecord, StoredLayer};
+use super::record::{self, StoredLayer};
 use super::store::{Claim, Inner, TempPath, ignore_missing, not_found};
 use super::unpack::unpack;
 use crate::base::collections::BTreeSet;
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::image::digest::Digest;
+use crate::model::image::record::LayerRecord;
 
 impl Inner {
     /// An unpacked layer's metadata; `None` if the layer is absent.

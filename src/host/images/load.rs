@@ -13,33 +13,17 @@ use super::error::{ImageError, Result, read_failed};
 use super::layout::ArchiveImage;
 use super::limits::LimitedReader;
 use super::manifest::{self, Configuration};
-use super::pull::PullEvent;
-use super::record::{LayerRecord, Origin, StoredImage};
+use super::record::{Origin, StoredImage};
 use super::staging::Archive;
 use super::store::{Claim, ImageStore, Inner, Pins};
 use super::variants::Variant;
 use crate::archive::decompress;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
+use crate::model::image::record::LayerRecord;
 use crate::model::image::reference::Reference;
-
-/// One line of the load response.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LoadedName {
-    /// `Loaded image: nginx:alpine`.
-    Tag(String),
-    /// `Loaded image ID: sha256:…`: the archive gives it no name.
-    Id(Digest),
-}
-
-impl std::fmt::Display for LoadedName {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Tag(name) => write!(f, "Loaded image: {name}"),
-            Self::Id(id) => write!(f, "Loaded image ID: {id}"),
-        }
-    }
-}
+use crate::model::image::report::LoadedName;
+use crate::model::image::report::PullEvent;
 
 /// What a load need not check again.
 struct Verified {

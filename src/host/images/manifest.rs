@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
-use super::platform::Platform;
-use super::record::{Healthcheck, ImageConfig};
 use crate::base::collections::BTreeMap;
 use crate::model::engine::reflect::json_keys;
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
+use crate::model::image::record::{Healthcheck, ImageConfig};
 
 /// The `Accept` header for manifest requests.
 pub(super) const ACCEPT: &str = "application/vnd.docker.distribution.manifest.v2+json, \

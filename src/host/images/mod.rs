@@ -39,7 +39,6 @@ mod load;
 mod manifest;
 mod partial;
 mod pipe;
-mod platform;
 mod pressure;
 mod pull;
 mod record;
@@ -61,21 +60,28 @@ mod unresponsive;
 mod variants;
 mod writeback;
 
+pub use crate::model::host_error::ErrorKind;
+pub use crate::model::image::platform::Platform;
+pub use crate::model::image::record::{Healthcheck, ImageConfig, ImageRecord, LayerRecord};
+pub use crate::model::image::report::{
+    BuildStep, Distribution, LoadedName, PruneReport, PullEvent, Removed,
+};
 pub use auth::Credentials;
-pub use distribution::Distribution;
-pub use error::{ErrorKind, ImageError, Result};
-pub use gc::{InUse, PruneReport, Removed};
-pub use history::BuildStep;
+pub use error::{ImageError, Result};
+pub use gc::InUse;
 pub use inventory::Holding;
 pub use limits::Limits;
-pub use load::LoadedName;
-pub use platform::Platform;
 pub use pressure::Collector;
-pub use pull::PullEvent;
-pub use record::{Healthcheck, ImageConfig, ImageRecord, LayerRecord};
 pub(crate) use registry::certificates;
 pub use registry::{Mirror, ProxyConfig, RegistryConfig};
 pub use save::SavedArchive;
 pub use sources::{Peer, PeerCopies};
 pub use store::{ImageStore, Lease};
 pub use throughput::ThroughputLimits;
+
+/// The platform that this binary can run on this host.
+#[must_use]
+pub fn host_platform() -> Platform {
+    let (built, name) = (std::env::consts::ARCH, nix::sys::utsname::uname().ok());
+    Platform::for_binary(built, name.as_ref().and_then(|it| it.machine().to_str()).unwrap_or(built))
+}

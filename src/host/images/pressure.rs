@@ -12,10 +12,10 @@ use std::time::SystemTime;
 use super::error::Result;
 use super::limits::{SpaceGuard, disk_space};
 use super::manifest::Descriptor;
-use super::record::LayerRecord;
 use super::store::{ImageStore, Inner};
 use crate::model::image::collection::{DiskSpace, ImageNames, LocalImage};
 use crate::model::image::digest::Digest;
+use crate::model::image::record::LayerRecord;
 use crate::model::image::reference::Reference;
 
 /// Removes images if the disk is under pressure. The argument is the size of a write that would use

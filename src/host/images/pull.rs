@@ -7,35 +7,21 @@ use std::sync::{Arc, PoisonError};
 use super::auth::Credentials;
 use super::decode::digest_of;
 use super::documents::Documents;
-use super::error::{ErrorKind, ImageError, Result};
+use super::error::{ImageError, Result};
 use super::fetch_layers::fetch_layers;
 use super::manifest::{self, Configuration, Manifest};
 use super::partial;
-use super::platform::Platform;
-use super::record::{ImageRecord, LayerRecord, Origin, StoredImage};
+use super::record::{Origin, StoredImage};
 use super::registry::Session;
 use super::sources::{PeerCopies, Sources};
 use super::store::{Claim, ImageStore, Inner};
 use crate::base::collections::BTreeMap;
+use crate::model::host_error::ErrorKind;
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
+use crate::model::image::record::{ImageRecord, LayerRecord};
 use crate::model::image::reference::Reference;
-
-/// One line of Docker's progress stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PullEvent {
-    /// The layer ID, or the tag in the first line. `None` in the final lines.
-    pub id: Option<String>,
-    /// `Pulling fs layer`, `Downloading`, …
-    pub status: String,
-    /// Completed and total bytes.
-    pub progress: Option<(u64, u64)>,
-}
-
-impl PullEvent {
-    pub(super) fn new(id: Option<String>, status: impl Into<String>) -> Self {
-        Self { id, status: status.into(), progress: None }
-    }
-}
+use crate::model::image::report::PullEvent;
 
 /// What to pull, and from where.
 struct Request<'a> {

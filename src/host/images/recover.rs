@@ -10,10 +10,11 @@ use log::{error, warn};
 use super::decode::digest_of;
 use super::error::Result;
 use super::manifest::{self, Document};
-use super::record::{self, LayerRecord, StoredImage, StoredNames};
+use super::record::{self, StoredImage, StoredNames};
 use super::store::{Inner, State, ignore_missing, not_found};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
+use crate::model::image::record::LayerRecord;
 
 impl Inner {
     /// Reads all records. An image is removed after its names, so a name without a record means
@@ -235,7 +236,10 @@ mod tests {
     #[test]
     fn an_older_record_gets_the_user_from_its_config_blob() {
         let root = std::env::temp_dir().join(format!("skep-reparse-{}", std::process::id()));
-        let open = || ImageStore::open(&root, Platform::host(), RegistryConfig::default()).unwrap();
+        let open = || {
+            ImageStore::open(&root, crate::host::images::host_platform(), RegistryConfig::default())
+                .unwrap()
+        };
         let blob = br#"{"config":{"user":"nobody"},"rootfs":{}}"#;
         let (store, id) = (open(), digest_of(blob));
         fs::write(store.inner.blob_path(&id), blob).unwrap();

@@ -15,12 +15,12 @@ use rustix::io::Errno;
 
 use super::compare::differences;
 use super::error::{ImageError, Result};
-use super::pull::PullEvent;
 use super::record::{self, Stored, StoredNames, StoredRoots};
 use super::store::{Inner, State};
 use crate::host::os::tree::remove_tree;
 use crate::host::os::{clock, entropy};
 use crate::model::image::digest::Digest;
+use crate::model::image::report::PullEvent;
 
 const DAMAGED_PREFIX: &str = "damaged-";
 

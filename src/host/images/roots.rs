@@ -13,12 +13,12 @@ use std::sync::Arc;
 use log::{error, warn};
 
 use super::error::Result;
-use super::platform::Platform;
 use super::record::{self, Origin, StoredImage, StoredRoot, StoredRoots};
 use super::store::{Inner, State};
 use super::variants::Variant;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
 use crate::model::image::reference::Reference;
 
 /// An index, or a manifest without an index.

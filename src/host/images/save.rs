@@ -18,7 +18,6 @@ use super::decode::{digest_of, finish};
 use super::error::{ImageError, Result};
 use super::layout::{ANNOTATION_NAME, ANNOTATION_REF, DockerEntry};
 use super::manifest::{self, Descriptor};
-use super::platform::Platform;
 use super::record::StoredImage;
 use super::staging::blob_name;
 use super::store::{ImageStore, Inner, Pins, State, not_found};
@@ -26,6 +25,7 @@ use super::variants::Variant;
 use crate::archive::{Kind, header};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
 use crate::model::image::reference::Reference;
 
 const OCI_LAYOUT: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;

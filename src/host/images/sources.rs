@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 
 use log::debug;
 
-use super::error::{ErrorKind, ImageError, Result};
+use super::error::{ImageError, Result};
 use super::registry::{RegistryConfig, Session};
 use crate::base::error_chain;
+use crate::model::host_error::ErrorKind;
 use crate::model::image::digest::Digest;
 
 /// Retries of the peers before the registry is tried, once a peer has sent data in this pull.

@@ -17,8 +17,7 @@ use super::error::{ImageError, Result};
 use super::hello::HelloImage;
 use super::layers::top_first;
 use super::limits::Limits;
-use super::platform::Platform;
-use super::record::{self, ImageRecord, LayerRecord, Origin, StoredImage, StoredNames, StoredRoot};
+use super::record::{self, Origin, StoredImage, StoredNames, StoredRoot};
 use super::recover::quarantine;
 use super::registry::RegistryConfig;
 use super::roots::Roots;
@@ -29,6 +28,8 @@ use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;
 use crate::host::os::{entropy, failpoint};
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
+use crate::model::image::record::{ImageRecord, LayerRecord};
 use crate::model::image::reference::Reference;
 
 /// The images of one data root. Clones share it.

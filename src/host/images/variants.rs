@@ -6,9 +6,9 @@
 use log::warn;
 
 use super::manifest::{self, Descriptor, Document, Manifest};
-use super::platform::Platform;
 use super::store::Inner;
 use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
 
 /// Maximum variants of one index. `load` refuses more, and the store ignores the rest.
 pub(super) const VARIANTS_MAX: usize = 256;

@@ -4,20 +4,12 @@
 use std::path::Path;
 
 use super::error::{IoContext, RuntimeError};
+use super::volume::is_user;
 use super::volume::size::total_bytes;
-use super::volume::{Volume, is_user};
 use super::{Runtime, standard_files};
 use crate::base::id::TaskId;
 use crate::host::os::tree::remove_tree;
-
-/// A volume's size and users.
-#[derive(Clone, Debug)]
-pub(crate) struct VolumeUsage {
-    pub(crate) volume: Volume,
-    /// `None` for a volume that mounts another file system, which is not measured.
-    pub(crate) bytes: Option<u64>,
-    pub(crate) tasks: u64,
-}
+use crate::model::local_volume::{Volume, VolumeUsage};
 
 impl Runtime {
     /// The size of the files that the container has created or changed.

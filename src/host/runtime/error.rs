@@ -1,5 +1,6 @@
 //! Container runtime errors, with user-facing messages.
 
+use crate::model::host_error::{ErrorKind, HostError};
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -72,6 +73,22 @@ pub enum RuntimeError {
     /// The shim failed to start, sent an invalid response or exited.
     #[error("the container's shim {0}")]
     Shim(String),
+}
+
+impl From<RuntimeError> for HostError {
+    fn from(error: RuntimeError) -> Self {
+        let text = crate::base::error_chain::format(&error);
+        let kind = match &error {
+            RuntimeError::Volume(_) if text.contains("no such volume") => ErrorKind::NotFound,
+            RuntimeError::Volume(_) if text.contains("volume is in use") => ErrorKind::Conflict,
+            RuntimeError::Volume(_) => ErrorKind::Invalid,
+            RuntimeError::File { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
+                ErrorKind::NoSpace
+            }
+            _ => ErrorKind::Internal,
+        };
+        Self { kind, message: text }
+    }
 }
 
 impl RuntimeError {

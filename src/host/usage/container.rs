@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::cgroup::Cgroup;
-use super::process::{self, Process};
+use super::process::{self};
 use super::{kernel_file, network, node};
 use crate::base::id::TaskId;
 use crate::host::os::clock;
@@ -14,6 +14,7 @@ use crate::host::runtime::Runtime;
 use crate::host::runtime::cgroup::{CgroupVersion, Cgroups};
 use crate::model::engine::stats::{CpuStats, MemoryStats, Stats};
 use crate::model::engine::usage::ContainerUsage;
+use crate::model::process::Process;
 
 /// Reads the usage of one container.
 #[derive(Debug)]

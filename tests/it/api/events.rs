@@ -5,9 +5,9 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use skep::api::engine::Engine;
 use skep::api::front::Limits;
 use skep::api::server::WORKERS_MAX;
+use skep::daemon::engine::node::LocalNode;
 use skep::model::event::{Event, Kind, Scope};
 
 use super::Server;

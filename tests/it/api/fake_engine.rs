@@ -5,31 +5,42 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use skep::api::engine::{Engine, LogSource};
-use skep::api::errors::ApiError;
 use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep::base::time::{Now, Span, Time, Wall};
+use skep::daemon::engine::Engine;
+use skep::daemon::engine::backup::Backups;
+use skep::daemon::engine::cluster::Cluster;
+use skep::daemon::engine::containers::{LocalContainer, LocalContainers};
+use skep::daemon::engine::diagnosis::Diagnosis;
+use skep::daemon::engine::images::Images;
+use skep::daemon::engine::membership::{Membership, NodeAddresses};
+use skep::daemon::engine::node::LocalNode;
+use skep::daemon::engine::volumes::{VolumeData, Volumes};
+use skep::daemon::error::RequestError;
 use skep::daemon::event_log::EventLog;
 use skep::daemon::executor::execs::ExecClient;
 use skep::daemon::executor::inspect::ContainerDetails;
-use skep::daemon::executor::logs::LinesNext;
-use skep::daemon::exports::{
-    Container, Containers, DataplaneStats, ImageStore, InUse, Runtime, Volume,
-};
-use skep::daemon::handle::NodeAddresses;
-use skep::daemon::handle::{
-    Command, HostInfo, InitRequest, JoinRequest, LockChange, Reply, RequestError, SwarmState,
-    Tokens, TrustChange, View,
-};
-use skep::host::images::{Platform as ImagePlatform, RegistryConfig};
+use skep::daemon::executor::logs::{LinesNext, LogSource, LogsError};
+use skep::daemon::handle::SwarmState;
+use skep::daemon::node_info::HostInfo;
+use skep::daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
+use skep::daemon::rpc::RpcClient;
+use skep::host::images::{ImageStore, Platform as ImagePlatform, RegistryConfig};
 use skep::logic::manager::Manager;
-use skep::logic::manager::io::{Assignments, Config, Input, Output, Report};
+use skep::logic::manager::io::{Assignments, Command, Config, Input, Output, Reply, Report, View};
 use skep::logic::raft::io::{Recovered, Timing};
+use skep::logic::volume_moves::io::Progress;
+use skep::logic::worker::{Container, Containers};
+use skep::model::engine::diagnosis::Warning;
+use skep::model::host_error::{ErrorKind, HostError};
+use skep::model::local_volume::Volume;
 use skep::model::node::{NodeDescription, Platform, Role};
+use skep::model::protocol::control::DataplaneStats;
 use skep::model::protocol::peer::{ExecMessage, ExecRequest, LogsRequest, TaskLine};
 use skep::model::security::unlock_key::UnlockKey;
 use skep::model::task::{Task, TaskState, TaskStatus};
+use skep::model::volume_move::Phase;
 
 const NODE: NodeId = NodeId::new(0x1234_5678_9abc_def0_1234_5678_9abc_def0);
 const CLUSTER: ClusterId = ClusterId::new(7);
@@ -109,7 +120,7 @@ struct ScriptedLog {
 }
 
 impl LogSource for ScriptedLog {
-    fn next(&mut self, wait: Duration) -> Result<LinesNext, ApiError> {
+    fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
         Ok(match self.lines.pop_front() {
             Some((n, Some((is_stderr, text)))) => LinesNext::Line(TaskLine {
                 task: self.task,
@@ -126,7 +137,9 @@ impl LogSource for ScriptedLog {
     }
 }
 
-impl Engine for FakeEngine {
+impl Engine for FakeEngine {}
+
+impl Cluster for FakeEngine {
     fn command(&self, command: Command) -> Result<Reply, RequestError> {
         let mut state = self.state.lock().unwrap();
         if state.manager.is_none() {
@@ -145,6 +158,40 @@ impl Engine for FakeEngine {
         }
     }
 
+    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, RequestError> {
+        self.view().map(Some)
+    }
+
+    fn tokens(&self) -> Result<Tokens, RequestError> {
+        Ok(Tokens::default())
+    }
+
+    fn change_trust(&self, _change: TrustChange) -> Result<(), RequestError> {
+        Ok(())
+    }
+
+    fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
+        Ok(None)
+    }
+
+    fn change_lock(&self, _change: LockChange) -> Result<(), RequestError> {
+        Ok(())
+    }
+
+    fn backups(&self) -> Option<Backups<'_>> {
+        None
+    }
+
+    fn move_progress(&self) -> Vec<(u64, Phase, Progress)> {
+        Vec::new()
+    }
+
+    fn peers(&self) -> RpcClient {
+        RpcClient::default()
+    }
+}
+
+impl Membership for FakeEngine {
     fn swarm(&self) -> SwarmState {
         match self.state.lock().unwrap().manager {
             Some(_) => SwarmState::Active { node: NODE, cluster: CLUSTER, manager: true },
@@ -182,32 +229,8 @@ impl Engine for FakeEngine {
         Err(RequestError::Join("the fake engine cannot join".to_owned()))
     }
 
-    fn tokens(&self) -> Result<Tokens, RequestError> {
-        Ok(Tokens::default())
-    }
-
-    fn change_trust(&self, _change: TrustChange) -> Result<(), RequestError> {
-        Ok(())
-    }
-
-    fn backups(&self) -> Option<skep::daemon::backup::Backups<'_>> {
-        None
-    }
-
-    fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
-        Ok(None)
-    }
-
-    fn change_lock(&self, _change: LockChange) -> Result<(), RequestError> {
-        Ok(())
-    }
-
     fn unlock(&self, _key: UnlockKey) -> Result<(), RequestError> {
         Err(RequestError::NotLocked)
-    }
-
-    fn prepare_for_shutdown(&self) -> Result<(), RequestError> {
-        Ok(())
     }
 
     fn leave(&self, force: bool) -> Result<(), RequestError> {
@@ -222,27 +245,29 @@ impl Engine for FakeEngine {
         }
     }
 
+    fn prepare_for_shutdown(&self) -> Result<(), RequestError> {
+        Ok(())
+    }
+
+    fn worker_addresses(&self) -> Result<NodeAddresses, RequestError> {
+        Ok(NodeAddresses::default())
+    }
+}
+
+impl LocalNode for FakeEngine {
     fn host_info(&self) -> &HostInfo {
         &self.host_info
-    }
-
-    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, RequestError> {
-        self.view().map(Some)
-    }
-
-    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
-        Ok(self.view()?.tasks.clone())
     }
 
     fn applies_apparmor(&self) -> bool {
         false
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 
-    fn status(&self) -> Result<skep::daemon::handle::NodeStatus, RequestError> {
+    fn status(&self) -> Result<skep::daemon::status::NodeStatus, RequestError> {
         Err(RequestError::Timeout)
     }
 
@@ -254,49 +279,31 @@ impl Engine for FakeEngine {
         &self.events
     }
 
-    fn images(&self) -> &ImageStore {
-        &self.images
+    fn images(&self) -> Images<'_> {
+        Images::unused(&self.images)
     }
 
-    fn images_in_use(&self, _: skep::daemon::exports::TaskUse) -> Result<InUse, RequestError> {
-        Ok(InUse::new())
+    fn diagnosis(&self) -> Option<Diagnosis<'_>> {
+        None
+    }
+}
+
+impl LocalContainers for FakeEngine {
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
+        Ok(self.view()?.tasks.clone())
     }
 
-    fn volumes(&self) -> Result<Vec<Volume>, ApiError> {
-        Ok(self.volumes.lock().unwrap().values().cloned().collect())
+    fn containers(&self) -> Result<Containers, RequestError> {
+        let view = self.view().unwrap_or_default();
+        let containers = view.tasks.iter().cloned().map(Container::from_status).collect();
+        Ok(Containers { containers, networks: view.networks.clone() })
     }
 
-    fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError> {
-        Ok(self.volumes.lock().unwrap().keys().cloned().collect())
+    fn container_details(&self, task: &Task) -> ContainerDetails {
+        ContainerDetails::from_task(task)
     }
 
-    fn query_volumes(&self, _names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
-        panic!("the fake engine is never a worker")
-    }
-
-    fn volume_create(
-        &self,
-        name: &str,
-        labels: &BTreeMap<String, String>,
-        options: &BTreeMap<String, String>,
-    ) -> Result<Volume, ApiError> {
-        let volume = Volume {
-            name: name.to_owned(),
-            labels: labels.clone(),
-            options: options.clone(),
-            created: Wall(0),
-            mountpoint: PathBuf::from("/var/lib/skep/volumes").join(name),
-        };
-        let mut volumes = self.volumes.lock().unwrap();
-        Ok(volumes.entry(name.to_owned()).or_insert(volume).clone())
-    }
-
-    fn volume_remove(&self, name: &str) -> Result<u64, ApiError> {
-        self.volumes.lock().unwrap().remove(name).unwrap();
-        Ok(0)
-    }
-
-    fn logs(&self, _node: NodeId, query: LogsRequest) -> Result<Box<dyn LogSource>, ApiError> {
+    fn logs(&self, _node: NodeId, query: LogsRequest) -> Result<Box<dyn LogSource>, LogsError> {
         let mut lines: VecDeque<_> = (1..).zip(self.log.iter().copied()).collect();
         let skipped =
             query.tail.map_or(0, |tail| lines.len().saturating_sub(usize::try_from(tail).unwrap()));
@@ -312,22 +319,57 @@ impl Engine for FakeEngine {
         ExecClient { input, control, output: receiver }
     }
 
-    fn worker_addresses(&self) -> Result<NodeAddresses, RequestError> {
-        Ok(NodeAddresses::default())
+    fn container(&self, _task: TaskId) -> Result<LocalContainer<'_>, HostError> {
+        Err(no_runtime())
+    }
+}
+
+impl Volumes for FakeEngine {
+    fn volumes(&self) -> Result<Vec<Volume>, HostError> {
+        Ok(self.volumes.lock().unwrap().values().cloned().collect())
     }
 
-    fn containers(&self) -> Result<Containers, RequestError> {
-        let view = self.view().unwrap_or_default();
-        let containers = view.tasks.iter().cloned().map(Container::from_status).collect();
-        Ok(Containers { containers, networks: view.networks.clone() })
+    fn unused_volumes(&self) -> Result<BTreeSet<String>, HostError> {
+        Ok(self.volumes.lock().unwrap().keys().cloned().collect())
     }
 
-    fn container_details(&self, task: &Task) -> ContainerDetails {
-        ContainerDetails::from_task(task)
+    fn query_volumes(&self, _names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
+        panic!("the fake engine is never a worker")
     }
 
-    fn runtime(&self) -> Result<&Runtime, ApiError> {
-        Err(ApiError { status: 500, message: "the fake engine runs no containers".to_owned() })
+    fn volume_create(
+        &self,
+        name: &str,
+        labels: &BTreeMap<String, String>,
+        options: &BTreeMap<String, String>,
+    ) -> Result<Volume, HostError> {
+        let volume = Volume {
+            name: name.to_owned(),
+            labels: labels.clone(),
+            options: options.clone(),
+            created: Wall(0),
+            mountpoint: PathBuf::from("/var/lib/skep/volumes").join(name),
+        };
+        let mut volumes = self.volumes.lock().unwrap();
+        Ok(volumes.entry(name.to_owned()).or_insert(volume).clone())
+    }
+
+    fn volume_remove(&self, name: &str, _even_if_frozen: bool) -> Result<u64, HostError> {
+        self.volumes.lock().unwrap().remove(name).unwrap();
+        Ok(0)
+    }
+
+    fn serve_volume_transfer(&self, _socket: &std::os::unix::net::UnixStream) {}
+
+    fn volume_data(&self) -> Result<VolumeData<'_>, HostError> {
+        Err(no_runtime())
+    }
+}
+
+fn no_runtime() -> HostError {
+    HostError {
+        kind: ErrorKind::Internal,
+        message: "the fake engine runs no containers".to_owned(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use skep::base::error_chain;
-use skep::host::images::{ImageStore, Platform, RegistryConfig};
+use skep::host::images::{ImageStore, RegistryConfig, host_platform};
 use skep::model::image::reference::Reference;
 
 use super::registry::Registry;
@@ -30,7 +30,7 @@ fn open(dir: &TempDir, insecure: &[&str]) -> ImageStore {
     let certs_dirs = vec![dir.path("skep"), dir.path("docker")];
     let insecure = insecure.iter().map(|host| (*host).to_owned()).collect();
     let root = dir.path("store");
-    ImageStore::open(&root, Platform::host(), RegistryConfig { certs_dirs, insecure, ..config() })
+    ImageStore::open(&root, host_platform(), RegistryConfig { certs_dirs, insecure, ..config() })
         .unwrap()
 }
 

@@ -8,7 +8,7 @@ use std::{fs, thread};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use skep::host::images::{ImageStore, Platform, ProxyConfig, RegistryConfig};
+use skep::host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
 
 use super::pull::{certificates, pull};
 use super::registry::Registry;
@@ -37,7 +37,7 @@ fn silent_ipv6_addresses_do_not_stall_a_pull() {
 
     let (insecure, connect_timeout) = (vec![host.clone()], WAIT_TIMEOUT * 4);
     let config = RegistryConfig { insecure, connect_timeout, ..config() };
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), config).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
     let (sender, result) = mpsc::channel();
     thread::spawn(move || sender.send(pull(&store, &format!("{host}/a:1")).0.unwrap_err()));
     let error = result.recv_timeout(WAIT_TIMEOUT).expect("the pull does not wait for IPv6");
@@ -79,7 +79,7 @@ fn https_uses_the_proxy_unless_no_proxy_matches() {
             _ => None,
         });
         let config = RegistryConfig { proxy, ca_files: vec![dir.path("ca.pem")], ..config() };
-        let store = ImageStore::open(&dir.path("store"), Platform::host(), config).unwrap();
+        let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
         let error = pull(&store, &registry.name("a:1")).0.unwrap_err();
         assert!(error.contains("manifest unknown"), "{error}");
         let expected = is_proxied.then(|| registry.address.to_string());

@@ -4,7 +4,7 @@
 use std::fs;
 
 use serde_json::json;
-use skep::host::images::{ErrorKind, ImageStore, Limits, Platform, RegistryConfig};
+use skep::host::images::{ErrorKind, ImageStore, Limits, RegistryConfig, host_platform};
 
 use super::archive::{Tar, TarHeader, configuration, docker_archive, gzip, manifest, sha256, zstd};
 use super::{TempDir, config, inventory, open};
@@ -273,7 +273,7 @@ fn oci_layout_digests_and_sizes_are_verified() {
 #[test]
 fn bombs_hit_named_limits() {
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), small_limits()).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), small_limits()).unwrap();
     let zeros = Tar::default().file("zeros", &vec![0; 2 << 20]).finish();
     let many = (0..101).fold(Tar::default(), |tar, n| tar.file(&format!("f{n}"), b"")).finish();
     let compressed = |plain: &Vec<u8>, packed: Vec<u8>| {

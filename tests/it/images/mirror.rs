@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
-use skep::host::images::{ErrorKind, ImageStore, Mirror, Platform, RegistryConfig};
+use skep::host::images::{ErrorKind, ImageStore, Mirror, RegistryConfig, host_platform};
 use skep::model::image::reference::Reference;
 
 use super::archive::{Tar, sha256};
@@ -16,7 +16,7 @@ use super::{TempDir, busybox_layout, config, enter_private_network, open};
 fn open_with_mirrors(dir: &TempDir, mirrors: &[String]) -> ImageStore {
     let mirrors = mirrors.iter().map(|text| Mirror::parse(text).unwrap()).collect();
     let config = RegistryConfig { mirrors, ..config() };
-    ImageStore::open(&dir.path("store"), Platform::host(), config).unwrap()
+    ImageStore::open(&dir.path("store"), host_platform(), config).unwrap()
 }
 
 #[test]

@@ -31,7 +31,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep::base::collections::BTreeMap;
-use skep::host::images::{ImageStore, Limits, Platform, RegistryConfig};
+use skep::host::images::{ImageStore, Limits, RegistryConfig, host_platform};
 
 /// A temporary directory, removed on drop.
 struct TempDir(PathBuf);
@@ -84,7 +84,7 @@ fn enter_private_network() {
 }
 
 fn open(root: &Path) -> ImageStore {
-    ImageStore::open(root, Platform::host(), config()).unwrap()
+    ImageStore::open(root, host_platform(), config()).unwrap()
 }
 
 /// Builds a two-layer OCI layout `layout:latest` with umoci from Debian's static busybox.

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
-use skep::host::images::{ImageStore, InUse, Platform, RegistryConfig};
+use skep::host::images::{ImageStore, InUse, RegistryConfig, host_platform};
 
 use super::peers::{self, CUT, FakePeer, IMAGE, assert_complete, correct, cut_then_down};
 use super::{TempDir, config, open};
@@ -11,7 +11,7 @@ use super::{TempDir, config, open};
 /// Returns a store whose pull failed with the small layer complete and the large one cut.
 fn interrupted(dir: &TempDir) -> ImageStore {
     let registry = RegistryConfig { parallel_max: 1, attempts_max: 1, ..config() };
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
     peers::pull(&store, &[&FakePeer::new("n", cut_then_down)]).unwrap_err();
     store
 }

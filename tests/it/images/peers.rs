@@ -10,7 +10,7 @@ use serde_json::json;
 use skep::base::collections::BTreeMap;
 use skep::host::images::{
     ErrorKind, ImageError, ImageRecord, ImageStore, Peer, PeerCopies, Platform, RegistryConfig,
-    ThroughputLimits,
+    ThroughputLimits, host_platform,
 };
 use skep::model::image::digest::Digest;
 use skep::model::image::reference::Reference;
@@ -42,7 +42,7 @@ pub(super) static IMAGE: LazyLock<Image> = LazyLock::new(|| {
         })
     };
     let mut host = entry(digest(&manifest), "");
-    host["platform"] = json!(Platform::host());
+    host["platform"] = json!(host_platform());
     // Nobody has the manifest for ARMv7.
     let entries = [host, entry(digest(b"absent"), "v7"), entry(digest(&manifest), "v6")];
     let index = json!({ "schemaVersion": 2, "manifests": entries }).to_string().into_bytes();
@@ -232,7 +232,7 @@ fn faulty_peer_does_not_fail_the_pull() {
     for (case, scripts) in cases {
         let dir = TempDir::new();
         let registry = RegistryConfig { parallel_max: 1, ..config() };
-        let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
+        let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
         let fakes: Vec<_> = scripts.iter().map(|(script, _)| FakePeer::new("n", *script)).collect();
         let peers: Vec<&dyn Peer> = fakes.iter().map(|peer| -> &dyn Peer { peer }).collect();
         let record = pull(&store, &peers).unwrap_or_else(|e| panic!("{case}: {e}"));
@@ -254,7 +254,7 @@ fn error_lists_each_source_and_nothing_is_published() {
     };
     let dir = TempDir::new();
     let quick = RegistryConfig { throughput, ..config() };
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), quick).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), quick).unwrap();
     let trickle: Script = |bytes, _| Ok(Box::new(Trickle(Cursor::new(bytes))));
     let peers = [
         FakePeer::new("a", down).for_every_blob(),

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use skep::base::collections::BTreeMap;
-use skep::host::images::{Credentials, ErrorKind, ImageStore, Platform, PullEvent, RegistryConfig};
+use skep::host::images::{
+    Credentials, ErrorKind, ImageStore, Platform, PullEvent, RegistryConfig, host_platform,
+};
 use skep::model::image::reference::Reference;
 
 use super::archive::{Tar, configuration, gzip, manifest, sha256};
@@ -166,7 +168,7 @@ fn download_resumes_after_registry_restart() {
     // The first retry, after 50 ms, is refused. Retries then continue for more than a second.
     let registry = RegistryConfig { backoff: Duration::from_millis(50), ..config() };
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
     pull(&store, &format!("{}/a:1", mock.address)).0.unwrap();
     let range_requests = mock.requests().into_iter().filter(|request| request.path == blob);
     let offsets: Vec<usize> = range_requests.map(|request| request.range_start()).collect();
@@ -410,7 +412,7 @@ fn pull_handles_missing_images_and_transient_errors() {
         connect_timeout: Duration::from_millis(100),
         ..config()
     };
-    let store = ImageStore::open(&dir.path("quick"), Platform::host(), quick).unwrap();
+    let store = ImageStore::open(&dir.path("quick"), host_platform(), quick).unwrap();
     let reference = Reference::parse(&format!("{}/a:1", silent.local_addr().unwrap())).unwrap();
     let start = std::time::Instant::now();
     let error = store.distribution(&reference, None).unwrap_err();
@@ -451,7 +453,7 @@ fn https_is_verified_against_a_custom_ca() {
     }
     let attempt = |registry: &Registry, config: RegistryConfig| {
         let dir = TempDir::new();
-        let store = ImageStore::open(&dir.path("store"), Platform::host(), config).unwrap();
+        let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
         let reference = Reference::parse(&registry.name("a:1")).unwrap();
         store.pull(&reference, None, &mut |_| {}).map_err(|e| {
             assert_eq!(e.kind(), ErrorKind::Unavailable);
@@ -474,7 +476,7 @@ fn https_is_verified_against_a_custom_ca() {
 fn connection_refused_is_not_retried() {
     let dir = TempDir::new();
     let registry = RegistryConfig { backoff: Duration::from_secs(60), ..config() };
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
     let (sender, result) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(pull(&store, "127.0.0.1:1/x:1").0.unwrap_err()));
     let refused =

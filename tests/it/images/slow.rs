@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use skep::host::images::{ImageStore, Platform, RegistryConfig, ThroughputLimits};
+use skep::host::images::{ImageStore, RegistryConfig, ThroughputLimits, host_platform};
 use skep::model::image::reference::Reference;
 
 use super::archive::Tar;
@@ -25,7 +25,7 @@ fn store_with_short_timeouts(dir: &TempDir, attempts_max: u32) -> ImageStore {
         document_timeout: Duration::from_millis(500),
     };
     let registry = RegistryConfig { throughput: pace, attempts_max, parallel_max: 1, ..config() };
-    ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap()
+    ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap()
 }
 
 /// Starts a registry with one image and throttles the paths that `is_slow` selects.
@@ -122,7 +122,7 @@ fn blocked_progress_reader_does_not_block_other_pulls() {
             .map_or(MockResponse::new(404, b""), |bytes| MockResponse::new(200, bytes))
     });
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), config()).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
     let name = format!("{}/a:1", mock.address);
     let (is_blocked, resume) = (AtomicBool::new(false), AtomicBool::new(false));
     let reference = Reference::parse(&name).unwrap();
@@ -225,7 +225,7 @@ fn at_most_three_layers_download_concurrently() {
         MockResponse::new(200, bytes)
     });
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), Platform::host(), config()).unwrap();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
     pull(&store, &format!("{}/a:1", mock.address)).0.unwrap();
     assert_eq!(counts.0.lock().unwrap().1, 3);
 }

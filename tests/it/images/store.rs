@@ -362,7 +362,7 @@ fn disk_reserve_is_enforced() {
     let dir = TempDir::new();
     let mut config = super::config();
     config.limits.disk_reserve_bytes = u64::MAX / 2;
-    let platform = skep::host::images::Platform::host();
+    let platform = skep::host::images::host_platform();
     let store = ImageStore::open(&dir.path("store"), platform, config).unwrap();
     let layer = Tar::default().file("f", b"x").finish();
     let error = store.load(&docker_archive(&[layer], &["a:1"])[..], &mut |_| {}).unwrap_err();

@@ -7,12 +7,12 @@ use serde_json::Value;
 
 use super::{Container, find_in, lookup, no_container, search_view};
 use crate::api::convert::{self, container_inspect};
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
+use crate::daemon::engine::Engine;
 use crate::daemon::executor::inspect::ContainerDetails;
-use crate::daemon::exports::Containers;
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
+use crate::logic::worker::Containers;
 use crate::model::engine::container::ContainerInspect;
 use crate::model::task::Task;
 

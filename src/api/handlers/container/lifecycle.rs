@@ -14,7 +14,7 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::id::TaskId;
 use crate::base::time::Span;
-use crate::daemon::exports::parse_signal;
+use crate::daemon::engine::containers::parse_signal;
 use crate::model::compose_labels;
 use crate::model::event::{Event, Scope};
 use crate::model::service::RestartCondition;
@@ -113,7 +113,7 @@ pub(in crate::api::handlers) fn kill(
 /// Returns false if the container has already exited.
 fn send_signal(api: &Api, task: &Task, signal: i32) -> Result<bool, ApiError> {
     api.engine.events().publish([event("kill", task).with("signal", &signal)]);
-    Ok(api.engine.runtime()?.signal(task.id, signal)?)
+    Ok(api.engine.container(task.id)?.signal(signal)?)
 }
 
 fn event(action: &str, task: &Task) -> Event {
@@ -130,16 +130,12 @@ fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<R
             u64::try_from(text.parse::<i32>().map_err(invalid)?).ok().map(Duration::from_secs)
         }
     };
-    match signal(request)? {
-        Some(signal) => {
-            api.engine.runtime()?.thaw(task.id);
-            send_signal(api, task, signal)?
-        }
-        None => {
-            api.engine.events().publish([event("kill", task)]);
-            api.engine.runtime()?.stop(task.id)?
-        }
-    };
+    let (signal, mut kill) = (signal(request)?, event("kill", task));
+    if let Some(signal) = signal {
+        kill = kill.with("signal", &signal);
+    }
+    api.engine.events().publish([kill]);
+    api.engine.container(task.id)?.stop(signal)?;
     let disconnected = api.clients.disconnected(request.connection);
     let started = Instant::now();
     // With a timeout, the stop completes even if the client disconnects.
@@ -159,7 +155,7 @@ fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<R
 fn kill_and_wait(api: &Api, task: &Task) -> Result<Reply, ApiError> {
     api.engine.events().publish([event("kill", task).with("signal", &nix::libc::SIGKILL)]);
     let task = task.id;
-    api.engine.runtime()?.kill(task)?;
+    api.engine.container(task)?.kill()?;
     let started = Instant::now();
     if wait_for_exit(api, task, || started.elapsed() >= KILL_TIMEOUT) {
         return Ok(Reply::empty(204));
@@ -185,7 +181,7 @@ fn wait_for_exit(api: &Api, task: TaskId, give_up: impl Fn() -> bool) -> bool {
 
 fn signal(request: &ApiRequest<'_>) -> Result<Option<i32>, ApiError> {
     let text = Some(request.query.text("signal")).filter(|text| !text.is_empty());
-    text.map(parse_signal).transpose().map_err(|error| ApiError::invalid(error.to_string()))
+    text.map(parse_signal).transpose().map_err(ApiError::invalid)
 }
 
 fn needs_update(task: &Task, action: &str, reason: &str) -> ApiError {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use super::{Container, find, lookup};
 use crate::api::convert::container_inspect::{health_status, status, summary};
 use crate::api::convert::int;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::query::Filters;
 use crate::api::request::ApiRequest;
@@ -13,10 +12,11 @@ use crate::api::respond::Reply;
 use crate::api::{Api, cluster_view};
 use crate::base::collections::BTreeMap;
 use crate::base::time::Wall;
+use crate::daemon::engine::Engine;
 use crate::daemon::executor::inspect::ContainerDetails;
-use crate::daemon::exports::Containers;
-use crate::daemon::handle::View;
 use crate::daemon::rpc::ContainerQuery;
+use crate::logic::manager::io::View;
+use crate::logic::worker::Containers;
 use crate::model::compose_labels::{CONTAINER_NAME, parse_ports};
 use crate::model::engine::container::{ContainerSummary, SummaryPort};
 use crate::model::task::Task;
@@ -136,14 +136,14 @@ pub(in crate::api::handlers) fn add_sizes(
 ) -> Result<(), ApiError> {
     for it in summaries {
         let Ok(task) = it.id.parse() else { continue };
-        let written = engine.runtime()?.writable_layer_bytes(task);
+        let written = engine.container(task)?.writable_layer_bytes();
         let image = engine.images().resolve(&it.image_id).map_or(0, |image| image.size);
         (it.size_rw, it.size_root_fs) = (int(written), int(written.saturating_add(image)));
     }
     Ok(())
 }
 
-fn now() -> Wall {
+pub(in crate::api::handlers) fn now() -> Wall {
     Wall(u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0))
 }
 

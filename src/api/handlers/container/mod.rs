@@ -13,11 +13,13 @@ use std::sync::Arc;
 
 pub(super) use self::names::lookup;
 use crate::api::Api;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::base::id::NodeId;
-pub(super) use crate::daemon::exports::Container;
-use crate::daemon::handle::{RequestError, SwarmState, View};
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::SwarmState;
+use crate::logic::manager::io::View;
+pub(super) use crate::logic::worker::Container;
 use crate::model::node::NodeState;
 use crate::model::protocol::peer::ExecFailure;
 use crate::model::task::Task;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::no_container;
 use crate::api::errors::ApiError;
 use crate::api::handlers::task;
-use crate::daemon::handle::View;
+use crate::logic::manager::io::View;
 use crate::model::compose_labels::CONTAINER_NAME;
 use crate::model::task::{Task, TaskState};
 

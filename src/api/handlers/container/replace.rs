@@ -11,7 +11,7 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
-use crate::daemon::handle::{Command, View};
+use crate::logic::manager::io::{Command, View};
 use crate::model::restore::HELD_PREFIX;
 use crate::model::service::{Mode, Service};
 use crate::model::task::Task;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::base::escape;
 use crate::base::time::Wall;
-use crate::daemon::exports::Process;
+use crate::model::process::Process;
 
 const DAY_SECS: u64 = 86_400;
 

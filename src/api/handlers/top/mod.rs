@@ -6,12 +6,11 @@
 mod columns;
 mod ps_args;
 
-use super::{container, usage};
-use crate::api::engine::Engine;
+use super::container;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::exports::{ContainerReader, wall_clock};
+use crate::daemon::engine::Engine;
 use crate::model::engine::stats::Top;
 
 /// `GET /containers/{name}/top`.
@@ -23,8 +22,9 @@ pub(super) fn get(
     let columns = ps_args::parse(request.query.text("ps_args")).map_err(ApiError::invalid)?;
     let container = container::find_running(engine, name)?;
     let pid = container.pid.unwrap_or_default();
-    let processes = ContainerReader::new(engine.runtime()?, container.task.id, pid).processes();
-    let host = columns::Host { now: wall_clock(), memory: usage::node(engine).node.memory_total };
+    let processes = engine.container(container.task.id)?.processes(pid);
+    let host =
+        columns::Host { now: container::list::now(), memory: engine.usage().node.memory_total };
     let row = |process| columns.iter().map(|column| column.cell(process, &host)).collect();
     Ok(Reply::json(&Top {
         processes: processes.iter().map(row).collect(),

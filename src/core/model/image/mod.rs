@@ -3,5 +3,8 @@
 pub mod collection;
 pub mod digest;
 pub mod inventory;
+pub mod platform;
+pub mod record;
 pub mod reference;
+pub mod report;
 pub mod tag_record;

@@ -34,12 +34,13 @@ pub use self::proxy::ProxyConfig;
 use self::response::{header, read_body};
 use super::auth::Credentials;
 use super::decode::digest_of;
-use super::error::{ErrorKind, ImageError, Result};
+use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::manifest;
 use super::store::Inner;
 use super::throughput::ThroughputLimits;
 use crate::base::error_chain;
+use crate::model::host_error::ErrorKind;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 

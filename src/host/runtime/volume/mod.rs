@@ -43,6 +43,7 @@ use crate::host::os::failpoint::{Point, hit};
 use crate::host::os::tree;
 use crate::model::encoding::wire::Kind;
 use crate::model::local_data::LABEL_IMAGE_PATH;
+use crate::model::local_volume::Volume;
 use crate::model::service::Labels;
 use crate::model::volume_options::MountOptions;
 
@@ -73,18 +74,6 @@ pub struct Volumes {
     claims: claims::NodeClaims,
     mounter: Mounter,
     transfers: Arc<Transfers>,
-}
-
-/// One volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Volume {
-    pub name: String,
-    pub labels: Labels,
-    /// Its driver options, which may contain a password.
-    pub options: Labels,
-    pub created: Wall,
-    /// Where its content is.
-    pub mountpoint: PathBuf,
 }
 
 /// A volume's metadata.

@@ -225,6 +225,17 @@ pub struct Stats {
     pub routes: Vec<RouteStats>,
 }
 
+/// All counters of the proxy.
+#[derive(Clone, Debug, Default)]
+pub struct DataplaneStats {
+    /// Process-wide counters.
+    pub totals: Totals,
+    /// Per-listener counters.
+    pub routes: Vec<RouteStats>,
+    /// Counters for connections to other nodes' proxies.
+    pub peers: Vec<PeerStats>,
+}
+
 /// Counters of the whole proxy since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {

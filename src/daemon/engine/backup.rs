@@ -1,11 +1,14 @@
 //! The API's interface for backups and restores. The CLI encrypts and decrypts the file, so the
 //! daemon handles only the store's snapshot and never sees the passphrase.
 
-use super::handle::{CommandError, Handle, RequestError};
-use super::requests::{Request, RestoreRequest};
+use super::cluster::Cluster;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::Handle;
+use crate::daemon::requests::{Request, RestoreRequest};
 use crate::host::mdns;
+use crate::logic::manager::io::CommandError;
 use crate::logic::restore;
 use crate::logic::store::Store;
 use crate::model::engine::restore::RestoreStatus;

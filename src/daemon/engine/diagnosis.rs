@@ -8,10 +8,12 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 
-use super::error::RequestError;
-use super::handle::{Handle, SwarmState};
-use super::requests::Request;
-use super::status::{ProbeTargets, ProxyStatus};
+use super::membership::Membership;
+use super::node::LocalNode;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::{Handle, SwarmState};
+use crate::daemon::requests::Request;
+use crate::daemon::status::{ProbeTargets, ProxyStatus};
 use crate::host::gossip;
 use crate::host::net::{active_firewall, reachability};
 use crate::model::engine::diagnosis::{

@@ -3,7 +3,6 @@
 
 use std::fmt;
 
-use nix::sys::utsname::uname;
 use serde::{Deserialize, Serialize};
 
 /// An OCI platform.
@@ -53,23 +52,11 @@ impl Platform {
         }
     }
 
-    /// The platform that this binary can run on this host.
+    /// The platform that a binary built for `built` can run if `uname -m` reports `machine`. A
+    /// 32-bit system such as Raspberry Pi OS may have a 64-bit kernel. Its containers must still be
+    /// 32-bit, because skep only allows them the system calls of its own architecture.
     #[must_use]
-    pub fn host() -> Self {
-        let machine = uname().ok().map(|name| name.machine().to_string_lossy().into_owned());
-        Self::from_kernel(machine.as_deref().unwrap_or(std::env::consts::ARCH))
-    }
-
-    /// The platform that this binary can run if `uname -m` reports `machine`.
-    #[must_use]
-    pub(crate) fn from_kernel(machine: &str) -> Self {
-        Self::for_binary(std::env::consts::ARCH, machine)
-    }
-
-    /// Like `from_kernel`, for a binary built for `built`. A 32-bit system such as Raspberry Pi OS
-    /// may have a 64-bit kernel. Its containers must still be 32-bit, because skep only allows them
-    /// the system calls of its own architecture.
-    fn for_binary(built: &str, machine: &str) -> Self {
+    pub fn for_binary(built: &str, machine: &str) -> Self {
         match (built, machine) {
             ("arm", "aarch64" | "armv8l") => Self::linux("arm", "v7"),
             _ => Self::from_uname(machine),
@@ -78,13 +65,13 @@ impl Platform {
 
     /// Whether this binary blocks an `image` that the host could run. False for foreign
     /// architectures, because an emulator may run them.
-    pub(super) fn blocks(&self, image: &Self) -> bool {
+    pub fn blocks(&self, image: &Self) -> bool {
         self.architecture == "arm" && image.architecture == "arm64"
     }
 
     /// Converts a kernel architecture name to the OCI name.
     #[must_use]
-    pub(crate) fn with_oci_names(self) -> Self {
+    pub fn with_oci_names(self) -> Self {
         match Self::from_uname(&self.architecture) {
             known if known.architecture != self.architecture => known,
             _ => self,
@@ -106,7 +93,7 @@ impl Platform {
 
     /// Ranks `image` for this platform: 0 is the best match, `None` is incompatible.
     #[must_use]
-    pub(crate) fn rank(&self, image: &Self) -> Option<usize> {
+    pub fn rank(&self, image: &Self) -> Option<usize> {
         if self.os != image.os {
             return None;
         }

@@ -1,0 +1,30 @@
+//! The failure of an operation on a node's images, volumes or containers.
+
+/// A category, and a message that includes all causes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct HostError {
+    pub kind: ErrorKind,
+    pub message: String,
+}
+
+/// The error category that callers branch on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// There is no such image, tag, repository or volume (404).
+    NotFound,
+    /// The object is in use or the name is ambiguous (409).
+    Conflict,
+    /// The request, archive or manifest is invalid (400).
+    Invalid,
+    /// The registry denied access (Docker responds with 404 or 500).
+    Denied,
+    /// The disk is full; works again when there is space.
+    NoSpace,
+    /// The registry is unreachable or misbehaving; retryable.
+    Unavailable,
+    /// A file of the store is damaged.
+    Damaged,
+    /// Any other host failure.
+    Internal,
+}

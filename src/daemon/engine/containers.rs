@@ -1,0 +1,176 @@
+//! Lists, measures and signals this node's containers, and opens logs and execs on any node.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::cluster::Cluster;
+use super::membership::Membership;
+use crate::archive::Tree;
+use crate::base::id::{NodeId, TaskId};
+use crate::daemon::error::RequestError;
+use crate::daemon::executor::execs::{self, ExecClient};
+use crate::daemon::executor::inspect::ContainerDetails;
+use crate::daemon::executor::logs::{BATCHES_MAX, LocalLogs, LogSource, LogsError, RemoteLogs};
+use crate::daemon::handle::{Handle, SwarmState};
+use crate::daemon::requests::Request;
+use crate::host::runtime::container_fs::{ContainerFs, ReadOnly};
+use crate::host::runtime::{self, Runtime};
+use crate::host::usage::ContainerReader;
+use crate::logic::worker::Containers;
+use crate::model::engine::stats::Stats;
+use crate::model::engine::usage::ContainerUsage;
+use crate::model::host_error::HostError;
+use crate::model::process::Process;
+use crate::model::protocol::peer::{ExecRequest, LogsRequest};
+use crate::model::service::TaskSpec;
+use crate::model::task::Task;
+
+/// This node's tasks and their containers.
+pub trait LocalContainers {
+    /// This node's tasks with their current status. Needs no manager.
+    ///
+    /// # Errors
+    /// When this node is in no swarm, or is locked.
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError>;
+
+    /// This node's containers. Needs no manager.
+    fn containers(&self) -> Result<Containers, RequestError>;
+
+    /// The details of a local task's container.
+    fn container_details(&self, task: &Task) -> ContainerDetails;
+
+    /// Opens the logs of tasks of one node.
+    fn logs(&self, node: NodeId, request: LogsRequest) -> Result<Box<dyn LogSource>, LogsError>;
+
+    /// Starts an exec in a container on `node`. Does not block.
+    fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient;
+
+    /// The container of a local task. Fails if the engine runs none.
+    fn container(&self, task: TaskId) -> Result<LocalContainer<'_>, HostError>;
+}
+
+impl LocalContainers for Handle {
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
+        self.send_request(|reply_tx| Request::LocalTasks { reply_tx })
+    }
+
+    fn containers(&self) -> Result<Containers, RequestError> {
+        if self.swarm() == SwarmState::Inactive {
+            return Ok(Containers::default());
+        }
+        self.send_request(|reply_tx| Request::Containers { reply_tx })
+    }
+
+    fn container_details(&self, task: &Task) -> ContainerDetails {
+        ContainerDetails::read(&self.shared.host, task)
+    }
+
+    fn logs(&self, node: NodeId, request: LogsRequest) -> Result<Box<dyn LogSource>, LogsError> {
+        if matches!(self.swarm(), SwarmState::Active { node: local, .. } if local == node) {
+            return Ok(Box::new(LocalLogs::open(self.runtime(), &request)?));
+        }
+        let (messages, receiver) = async_channel::bounded(BATCHES_MAX);
+        self.peers().logs(node, request, messages);
+        Ok(Box::new(RemoteLogs::new(receiver)))
+    }
+
+    fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient {
+        let (client, work) = execs::channel(request);
+        self.peers().exec(node, work);
+        client
+    }
+
+    fn container(&self, task: TaskId) -> Result<LocalContainer<'_>, HostError> {
+        Ok(LocalContainer { runtime: self.runtime(), task })
+    }
+}
+
+/// One container of this node. Each `pid` is that of its first process.
+#[derive(Clone, Copy, Debug)]
+pub struct LocalContainer<'a> {
+    runtime: &'a Runtime,
+    task: TaskId,
+}
+
+impl LocalContainer<'_> {
+    /// Returns false if the container has already exited.
+    pub(crate) fn signal(self, signal: i32) -> Result<bool, HostError> {
+        Ok(self.runtime.signal(self.task, signal)?)
+    }
+
+    /// Resumes the container if it is paused, and sends `signal` or else its stop signal.
+    pub(crate) fn stop(self, signal: Option<i32>) -> Result<bool, HostError> {
+        let Some(signal) = signal else { return Ok(self.runtime.stop(self.task)?) };
+        self.runtime.thaw(self.task);
+        self.signal(signal)
+    }
+
+    pub(crate) fn kill(self) -> Result<bool, HostError> {
+        Ok(self.runtime.kill(self.task)?)
+    }
+
+    pub(crate) fn processes(self, pid: u32) -> Vec<Process> {
+        ContainerReader::new(self.runtime, self.task, pid).processes()
+    }
+
+    pub(crate) fn stats(self, pid: u32, node_memory: u64) -> Option<Stats> {
+        ContainerReader::new(self.runtime, self.task, pid).stats(node_memory)
+    }
+
+    pub(crate) fn usage(self, pid: u32, node_memory: u64) -> Option<ContainerUsage> {
+        ContainerReader::new(self.runtime, self.task, pid).usage(node_memory)
+    }
+
+    pub(crate) fn writable_layer_bytes(self) -> u64 {
+        self.runtime.writable_layer_bytes(self.task)
+    }
+
+    /// Returns the number of bytes freed.
+    pub(crate) fn remove_writable_layer(self) -> Result<u64, HostError> {
+        Ok(self.runtime.remove_writable_layer(self.task)?)
+    }
+
+    /// `None` if the container is not running.
+    pub(crate) fn files(self) -> Result<Option<ContainerFiles>, HostError> {
+        Ok(self.runtime.container_fs(self.task)?.map(ContainerFiles))
+    }
+}
+
+/// The files of a container as its processes see them. Keeps its mounts attached.
+pub(crate) struct ContainerFiles(ContainerFs);
+
+impl ContainerFiles {
+    pub(crate) const fn tree(&self) -> &Tree {
+        &self.0.tree
+    }
+
+    /// Resolves all symbolic links in `path`.
+    pub(crate) fn resolve(&self, path: &Path) -> Result<PathBuf, HostError> {
+        Ok(self.0.resolve(path)?)
+    }
+
+    /// Docker's error message, if the mount that holds `file` is read-only.
+    pub(crate) fn write_refusal(&self, file: &File) -> io::Result<Option<&'static str>> {
+        Ok(self.0.read_only(file)?.map(|mount| match mount {
+            ReadOnly::Root => "container rootfs is marked read-only",
+            ReadOnly::Mount => "mounted volume is marked read-only",
+        }))
+    }
+
+    /// The user and group that the container was started with.
+    pub(crate) fn user(&self) -> Result<(u32, u32), HostError> {
+        Ok(self.0.user()?)
+    }
+}
+
+/// Checks the settings that otherwise fail only when a node prepares a task.
+pub(crate) fn check_task_spec(spec: &TaskSpec) -> Result<(), String> {
+    runtime::check_task_spec(spec).map_err(|error| error.to_string())
+}
+
+/// This host's number for a signal given as `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3`.
+pub(crate) fn parse_signal(text: &str) -> Result<i32, String> {
+    runtime::signals::parse(text).map_err(|error| error.to_string())
+}

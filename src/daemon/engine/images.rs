@@ -1,0 +1,221 @@
+//! The operations that users perform on this node's images. Removals keep the images of tasks, and
+//! writes make room before and after.
+
+use crate::base::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+use std::sync::atomic::AtomicBool;
+
+use crate::base::error_chain;
+use crate::daemon::handle::Handle;
+use crate::daemon::storage::records;
+use crate::host::images::{Credentials, ImageError, ImageStore, InUse};
+use crate::logic::image_gc::TaskUse;
+use crate::model::engine::system::{IndexConfig, RegistryConfig};
+use crate::model::engine::task::PullStatus;
+use crate::model::host_error::HostError;
+use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
+use crate::model::image::record::ImageRecord;
+use crate::model::image::reference::Reference;
+use crate::model::image::report::{
+    BuildStep, Distribution, LoadedName, PruneReport, PullEvent, Removed,
+};
+
+type Result<T> = std::result::Result<T, HostError>;
+type WriteArchive = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+
+/// Placeholder container that marks every image as in use when usage is unknown.
+const UNKNOWN_CONTAINER: &str = "unknown";
+
+/// This node's images. The methods of `ImageStore` document the details.
+#[derive(Clone, Copy, Debug)]
+pub struct Images<'a> {
+    pub(super) store: &'a ImageStore,
+    pub(super) node: Option<&'a Handle>,
+}
+
+impl<'a> Images<'a> {
+    /// The images of a node that has no tasks.
+    #[must_use]
+    pub const fn unused(store: &'a ImageStore) -> Self {
+        Self { store, node: None }
+    }
+
+    pub(crate) fn list(self) -> Vec<ImageRecord> {
+        self.store.list()
+    }
+
+    pub(crate) fn resolve(self, name: &str) -> Result<ImageRecord> {
+        Ok(self.store.resolve(name)?)
+    }
+
+    pub(crate) fn resolve_for_task(self, name: &str) -> Option<ImageRecord> {
+        self.store.resolve_for_task(name).ok()
+    }
+
+    pub(crate) fn configuration(self, id: Digest) -> Result<Option<Vec<u8>>> {
+        Ok(self.store.configuration(id)?)
+    }
+
+    pub(crate) fn history(
+        self,
+        name: &str,
+        image: &ImageRecord,
+        platform: Option<&Platform>,
+    ) -> Result<(Digest, Vec<BuildStep>)> {
+        Ok(self.store.history(name, image, platform)?)
+    }
+
+    /// Whether the image with this canonical tag came from an archive, on any node.
+    pub(crate) fn is_loaded(self, tag: String) -> bool {
+        self.store.inventory().iter().any(|it| it.loaded && it.tags.contains(&tag))
+    }
+
+    /// The root digest of the image that was loaded on this node under this canonical tag.
+    pub(crate) fn loaded_here(self, tag: String) -> Option<Digest> {
+        Some(self.store.inventory().iter().find(|it| it.original && it.tags.contains(&tag))?.digest)
+    }
+
+    pub(crate) fn tag(self, name: &str, reference: &Reference) -> Result<()> {
+        Ok(self.store.tag(name, reference)?)
+    }
+
+    pub(crate) fn remove(self, name: &str, force: bool) -> Result<Vec<Removed>> {
+        Ok(self.store.remove(name, force, &self.in_use(TaskUse::History))?)
+    }
+
+    /// Removes only untagged images unless `all` is set. Keeps the last two images that each
+    /// service ran on this node, so that a rollback needs no registry. A copy for failover has no
+    /// tag, so it also keeps the untagged images that services refer to.
+    pub(crate) fn prune(
+        self,
+        all: bool,
+        selects: &dyn Fn(&ImageRecord) -> bool,
+    ) -> Result<PruneReport> {
+        let referenced = if all { BTreeSet::new() } else { self.referenced_untagged() };
+        let keeps = |it: &ImageRecord| referenced.contains(&it.id) || !selects(it);
+        Ok(self.store.prune(all, &keeps, &self.in_use(TaskUse::Recent))?)
+    }
+
+    pub(crate) fn pull(
+        self,
+        platform: Option<&Platform>,
+        reference: &Reference,
+        login: Option<&Credentials>,
+        cancelled: &AtomicBool,
+        progress: &mut dyn FnMut(PullEvent),
+    ) -> Result<()> {
+        self.store.collect_if_needed();
+        self.store.pull_for(platform, reference, login, cancelled, progress)?;
+        self.store.collect_if_needed();
+        Ok(())
+    }
+
+    pub(crate) fn active_pulls(self) -> BTreeMap<String, PullStatus> {
+        self.store.active_pulls()
+    }
+
+    pub(crate) fn load(
+        self,
+        archive: &mut dyn Read,
+        progress: &mut dyn FnMut(PullEvent),
+    ) -> Result<Vec<LoadedName>> {
+        self.store.collect_if_needed();
+        let loaded = self.store.load(archive, progress)?;
+        self.store.collect_if_needed();
+        Ok(loaded)
+    }
+
+    /// Returns the IDs of the images, the size of their archive, and a function that writes it.
+    pub(crate) fn save(
+        self,
+        names: &[&str],
+        platforms: &[Platform],
+    ) -> Result<(Vec<Digest>, u64, WriteArchive)> {
+        let (archive, names) = (self.store.save(names, platforms)?, names.join(", "));
+        let (ids, bytes) = (archive.ids().to_vec(), archive.bytes());
+        let log = move |error: &io::Error| {
+            if let Some(error) = error.get_ref().and_then(|it| it.downcast_ref::<ImageError>()) {
+                let cause = error_chain::format(error);
+                log::error!("cannot save {names:?}: {cause}; pull or load the image again");
+            }
+        };
+        Ok((ids, bytes, Box::new(move |out| archive.write_to(out).inspect_err(log))))
+    }
+
+    pub(crate) fn distribution(
+        self,
+        image: &Reference,
+        login: Option<&Credentials>,
+    ) -> Result<Distribution> {
+        Ok(self.store.distribution(image, login)?)
+    }
+
+    pub(crate) fn local_distribution(self, image: &Reference) -> Option<Distribution> {
+        self.store.local_distribution(image)
+    }
+
+    pub(crate) fn declared_volumes(
+        self,
+        image: &Reference,
+        login: Option<&Credentials>,
+    ) -> Result<Vec<String>> {
+        Ok(self.store.declared_volumes(image, login)?)
+    }
+
+    pub(crate) fn check_login(self, registry: &str, login: &Credentials) -> Result<()> {
+        Ok(self.store.check_login(registry, login)?)
+    }
+
+    pub(crate) fn cache_credentials(self, image: &Reference, login: Credentials) {
+        self.store.cache_credentials(image, login);
+    }
+
+    /// Adds the insecure registries and the mirrors. `Mirrors` lists only those of Docker Hub.
+    pub(crate) fn describe_registries(self, config: &mut RegistryConfig) {
+        let settings = self.store.registry_config();
+        for name in &settings.insecure {
+            if name.contains('/') {
+                config.insecure_registry_cidrs.push(name.clone());
+                continue;
+            }
+            let index = IndexConfig { name: name.clone(), ..IndexConfig::default() };
+            config.index_configs.insert(name.clone(), index);
+        }
+        for mirror in &settings.mirrors {
+            let (name, url) = (mirror.registry().to_owned(), mirror.url().to_owned());
+            if name == "docker.io" {
+                config.mirrors.push(url.clone());
+            }
+            let index = IndexConfig { name: name.clone(), secure: true, ..IndexConfig::default() };
+            config.index_configs.entry(name).or_insert(index).mirrors.push(url);
+        }
+    }
+
+    /// The untagged images that the current or previous spec of a service refers to. Empty if no
+    /// manager responds.
+    fn referenced_untagged(self) -> BTreeSet<Digest> {
+        let images = self.store.local_images().into_iter().map(|it| it.names);
+        let untagged: Vec<_> = images.filter(|it| it.tags.is_empty()).collect();
+        let node = self.node.filter(|_| !untagged.is_empty());
+        node.and_then(|it| it.rpc().ok()?.query_image_uses(untagged).ok())
+            .unwrap_or_default()
+            .referenced
+    }
+
+    /// Returns the callback that the store calls under its lock to get the images in use. On error,
+    /// every image counts as in use.
+    fn in_use(self, at_least: TaskUse) -> impl Fn() -> InUse {
+        let all = self.list();
+        move || {
+            let Some(node) = self.node else { return InUse::new() };
+            records::images_in_use(&node.shared.host.data, at_least).unwrap_or_else(|error| {
+                let error = error_chain::format(&error);
+                log::error!(
+                    "cannot determine which images are in use, so none is removed: {error}"
+                );
+                all.iter().map(|image| (image.id, UNKNOWN_CONTAINER.to_owned())).collect()
+            })
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Describes this node: its host, its problems and its counters.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use super::diagnosis::Diagnosis;
+use super::images::Images;
+use crate::base::error_chain;
+use crate::daemon::error::RequestError;
+use crate::daemon::event_log::EventLog;
+use crate::daemon::handle::Handle;
+use crate::daemon::node_info::HostInfo;
+use crate::daemon::requests::Request;
+use crate::daemon::status::NodeStatus;
+use crate::host::dataplane::{Dataplane, DataplaneConfig};
+use crate::host::pki::Credentials;
+use crate::host::{floating_ip, usage};
+use crate::logic::image_gc;
+use crate::logic::worker::io::RefusedPort;
+use crate::model::engine::diagnosis::{KIND_DISK, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning};
+use crate::model::engine::usage::Usage;
+use crate::model::protocol::control::DataplaneStats;
+use crate::model::protocol::route::ListenKey;
+
+/// Timeout for each source of metrics. Together they stay below Prometheus's default of 10 s.
+const METRICS_TIMEOUT_SECS: u64 = 2;
+
+/// This node, whether or not it is in a swarm.
+pub trait LocalNode {
+    /// Information about this host and daemon.
+    fn host_info(&self) -> &HostInfo;
+
+    /// Whether new containers get the default AppArmor profile.
+    fn applies_apparmor(&self) -> bool;
+
+    /// Current warnings about this node.
+    fn warnings(&self) -> Vec<Warning>;
+
+    /// Diagnoses this node for a manager. `None` if the engine has no host.
+    fn diagnosis(&self) -> Option<Diagnosis<'_>>;
+
+    /// The local state of this node's worker and manager, for metrics.
+    ///
+    /// # Errors
+    /// If this node is in no swarm, or the event loop does not respond promptly.
+    fn status(&self) -> Result<NodeStatus, RequestError>;
+
+    /// The counters of this node's proxy; `None` if no proxy is needed.
+    ///
+    /// # Errors
+    /// If the proxy does not respond.
+    fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError>;
+
+    /// The recent events of this node.
+    fn events(&self) -> &Arc<EventLog>;
+
+    /// The images of this node.
+    fn images(&self) -> Images<'_>;
+
+    /// The host's resource usage, without containers.
+    fn usage(&self) -> Usage {
+        usage::node::usage(self.host_info().data_root.as_ref())
+    }
+}
+
+impl LocalNode for Handle {
+    fn host_info(&self) -> &HostInfo {
+        &self.shared.host.info
+    }
+
+    fn applies_apparmor(&self) -> bool {
+        self.runtime().applies_apparmor()
+    }
+
+    fn warnings(&self) -> Vec<Warning> {
+        let refused = self.shared.refused_ports.read().unwrap_or_else(PoisonError::into_inner);
+        let ports = refused.iter().map(|RefusedPort { key, reason }| Warning {
+            kind: KIND_PORT.to_owned(),
+            text: format!("port {key} is not published on this node: {reason}"),
+            port: ListenKey::any(key.port, key.protocol).to_string(),
+        });
+        // Releases the lock, which the event loop needs, before the slow calls below.
+        let ports: Vec<Warning> = ports.collect();
+        drop(refused);
+        let refusal =
+            self.shared.session_rejection.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let disk = self.shared.host.images.disk_space().ok().and_then(image_gc::warning);
+        let network = self.shared.host.net.warnings();
+        let floating_ip = floating_ip::read_warning(&self.shared.host.proxy_config.exec_root);
+        let network =
+            network.into_iter().chain(floating_ip).map(|text| Warning::new(KIND_NETWORK, text));
+        let config = self.shared.host.config_warnings.iter().cloned();
+        let other = refusal.into_iter().chain(self.runtime().apparmor_warning()).chain(config);
+        let other = other.map(|text| Warning::new(KIND_OTHER, text));
+        let disk = disk.map(|text| Warning::new(KIND_DISK, text));
+        network.chain(ports).chain(other).chain(disk).collect()
+    }
+
+    fn diagnosis(&self) -> Option<Diagnosis<'_>> {
+        Some(Diagnosis(self))
+    }
+
+    fn status(&self) -> Result<NodeStatus, RequestError> {
+        let request = |reply_tx| Request::Status { reply_tx };
+        let status = self.send_request_with_timeout(METRICS_TIMEOUT_SECS, request)?;
+        let credentials = Credentials::read_summary(self.shared.host.data.path())
+            .map_err(|err| RequestError::Host(error_chain::format(&err)))?;
+        let certificate_expiry = credentials.map(|it| it.verified.validity.not_after);
+        Ok(NodeStatus { certificate_expiry, ..status })
+    }
+
+    fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {
+        let timeout = Duration::from_secs(METRICS_TIMEOUT_SECS);
+        Dataplane::read_stats(DataplaneConfig { timeout, ..self.shared.host.proxy_config.clone() })
+            .map_err(|err| RequestError::Host(error_chain::format(&err)))
+    }
+
+    fn events(&self) -> &Arc<EventLog> {
+        &self.shared.host.event_log
+    }
+
+    fn images(&self) -> Images<'_> {
+        Images { store: &self.shared.host.images, node: Some(self) }
+    }
+}

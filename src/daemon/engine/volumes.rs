@@ -1,0 +1,182 @@
+//! Lists, creates, removes, exports and imports this node's volumes.
+
+use crate::base::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::net::UnixStream;
+use std::sync::mpsc::sync_channel;
+
+use super::membership::Membership;
+use crate::archive::{ArchiveError, Backup};
+use crate::base::error_chain;
+use crate::base::id::TaskId;
+use crate::daemon::error::RequestError;
+use crate::daemon::handle::{Handle, SwarmState, wait_for_reply};
+use crate::daemon::moves;
+use crate::daemon::requests::COMMAND_TIMEOUT_SECS;
+use crate::host::runtime::Runtime;
+use crate::host::runtime::pause::Pause;
+use crate::host::runtime::volume::archive::{ImportError, VolumeContent};
+use crate::model::engine::Labels;
+use crate::model::engine::volume::DataStatus;
+use crate::model::host_error::{ErrorKind, HostError};
+use crate::model::local_volume::{Volume, VolumeUsage};
+
+/// This node's volumes.
+pub trait Volumes {
+    /// The volumes of this node.
+    fn volumes(&self) -> Result<Vec<Volume>, HostError>;
+
+    /// Names of the volumes that no task on this node uses.
+    fn unused_volumes(&self) -> Result<BTreeSet<String>, HostError>;
+
+    /// On a worker: asks a manager which of these volumes services refer to.
+    ///
+    /// # Errors
+    /// When no manager responds, or it runs an older release.
+    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError>;
+
+    /// Creates a volume, or returns the existing one with that name.
+    ///
+    /// # Errors
+    /// If the name or the driver options are invalid, or on an I/O error.
+    fn volume_create(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<Volume, HostError>;
+
+    /// Removes a volume and returns the number of bytes freed.
+    ///
+    /// # Errors
+    /// If the volume is in use, or on an I/O error.
+    fn volume_remove(&self, name: &str, even_if_frozen: bool) -> Result<u64, HostError>;
+
+    /// Serves one request of the leader that moves a volume.
+    fn serve_volume_transfer(&self, socket: &UnixStream);
+
+    /// The files of the volumes. Fails if the engine has no disk.
+    fn volume_data(&self) -> Result<VolumeData<'_>, HostError>;
+}
+
+impl Volumes for Handle {
+    fn volumes(&self) -> Result<Vec<Volume>, HostError> {
+        Ok(self.runtime().volumes().list()?)
+    }
+
+    fn unused_volumes(&self) -> Result<BTreeSet<String>, HostError> {
+        Ok(self.runtime().unused_volumes()?)
+    }
+
+    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
+        let (reply_tx, reply_rx) = sync_channel(1);
+        self.rpc()?.query_volumes(names, reply_tx);
+        wait_for_reply(&reply_rx, COMMAND_TIMEOUT_SECS)
+    }
+
+    fn volume_create(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<Volume, HostError> {
+        Ok(self.runtime().volumes().create(name, labels, options)?)
+    }
+
+    fn volume_remove(&self, name: &str, even_if_frozen: bool) -> Result<u64, HostError> {
+        if !even_if_frozen {
+            self.runtime().volumes().check_not_frozen(name)?;
+        }
+        Ok(self.runtime().remove_volume(name)?)
+    }
+
+    fn serve_volume_transfer(&self, socket: &UnixStream) {
+        // Without a swarm the connection closes, and the leader retries.
+        if let SwarmState::Active { cluster, .. } = self.swarm() {
+            moves::serve(&self.shared.host, cluster, socket);
+        }
+    }
+
+    fn volume_data(&self) -> Result<VolumeData<'_>, HostError> {
+        Ok(VolumeData(self.runtime()))
+    }
+}
+
+/// The files of this node's volumes.
+#[derive(Clone, Copy, Debug)]
+pub struct VolumeData<'a>(&'a Runtime);
+
+impl<'a> VolumeData<'a> {
+    /// Describes a volume, or a bind source if `name` is an absolute path.
+    pub(crate) fn status(self, name: &str, measure: bool) -> Result<DataStatus, HostError> {
+        Ok(self.0.data_status(name, measure)?)
+    }
+
+    pub(crate) fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
+        Ok(self.0.volume_usage()?)
+    }
+
+    pub(crate) fn remove_staging_copy(self, name: &str) -> Result<(), HostError> {
+        Ok(self.0.volumes().remove_staging_copy(name)?)
+    }
+
+    /// Returns whether the import created the volume, or why the archive cannot be extracted.
+    pub(crate) fn import(
+        self,
+        name: &str,
+        archive: &mut dyn Read,
+        may_replace: bool,
+    ) -> Result<Result<bool, ArchiveError>, HostError> {
+        match self.0.import_volume(name, archive, may_replace) {
+            Ok(is_new) => Ok(Ok(is_new)),
+            Err(ImportError::Archive(error)) => Ok(Err(error)),
+            Err(ImportError::Conflict(message)) => Err(conflict(message)),
+            Err(ImportError::Runtime(error)) => Err(error.into()),
+        }
+    }
+
+    /// Opens a volume for an export, and estimates the size of the archive.
+    pub(crate) fn open(self, name: &str) -> Result<(u64, Export<'static>), HostError> {
+        let content = self.0.volumes().open_content(name)?;
+        Ok((Backup::estimate(&content.path), Export { content, pause: None }))
+    }
+
+    /// Pauses the volume's writers until `export` is dropped, and returns their tasks.
+    pub(crate) fn pause_writers(
+        self,
+        name: &str,
+        export: &mut Export<'a>,
+    ) -> Result<Vec<TaskId>, HostError> {
+        Ok(export.pause.insert(self.0.pause_writers(name)?).tasks().to_vec())
+    }
+}
+
+/// A volume that is being exported.
+pub(crate) struct Export<'a> {
+    content: VolumeContent,
+    pause: Option<Pause<'a>>,
+}
+
+impl Export<'_> {
+    pub(crate) fn directory(&self) -> io::Result<File> {
+        self.content.directory.try_clone()
+    }
+
+    /// Renews the pause. Fails if the archive would be inconsistent.
+    pub(crate) fn check_unchanged(&self) -> Result<(), HostError> {
+        if !self.content.is_current() {
+            return Err(conflict(
+                "the volume was removed or replaced during the export".to_owned(),
+            ));
+        }
+        self.pause.as_ref().map_or(Ok(()), Pause::renew).map_err(|error| {
+            let cause = error_chain::format(&error);
+            conflict(format!("the archive would be inconsistent: {cause}; try again"))
+        })
+    }
+}
+
+const fn conflict(message: String) -> HostError {
+    HostError { kind: ErrorKind::Conflict, message }
+}
