@@ -4,9 +4,6 @@ use std::sync::mpsc::SyncSender;
 
 use crate::logic::manager::io::CommandError;
 
-/// The message for a request that finds a queue full.
-pub(crate) const BUSY: &str = "the daemon is busy: too many pending requests, try again";
-
 /// The channel on which an API thread waits for its response.
 pub(crate) type Responder<T> = SyncSender<Result<T, RequestError>>;
 

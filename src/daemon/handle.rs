@@ -10,15 +10,16 @@ use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
 
-use super::error::{BUSY, RequestError, Responder};
+use super::error::{RequestError, Responder};
 use super::event::Event;
 use super::executor::ExecutorEvent;
 use super::host::Host;
-use super::requests::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT, Request};
+use super::requests::Request;
 use super::rpc::RpcClient;
 use crate::base::id::{ClusterId, NodeId};
 use crate::host::runtime::Runtime;
 use crate::logic::manager::io::CommandError;
+use crate::logic::node::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 use crate::logic::worker::io::RefusedPort;
 
 /// The API's handle to the daemon. Cheap to clone.
@@ -81,12 +82,9 @@ impl Shared {
         }
     }
 
-    /// Records or clears the reason why the session was rejected. Returns true if it changed.
-    pub(crate) fn set_session_rejection(&self, refusal: Option<String>) -> bool {
-        let mut current = self.session_rejection.write().unwrap_or_else(PoisonError::into_inner);
-        let changed = *current != refusal;
-        *current = refusal;
-        changed
+    /// Records or clears the reason why the session was rejected.
+    pub(crate) fn set_session_rejection(&self, refusal: Option<String>) {
+        *self.session_rejection.write().unwrap_or_else(PoisonError::into_inner) = refusal;
     }
 }
 

@@ -151,7 +151,7 @@ impl Host {
     }
 
     pub(crate) fn mesh_cache(&self) -> MeshCache {
-        MeshCache::new(&self.proxy_config.exec_root)
+        MeshCache::new(&self.proxy_config.exec_root, self.state_writer.clone())
     }
 
     pub(crate) fn stale_images(&self) -> StaleImages {

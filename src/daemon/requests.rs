@@ -17,12 +17,6 @@ use crate::model::security::validity::CERTIFICATE_LIFETIME_MIN;
 use crate::model::task::Task;
 use crate::model::volume_move::Phase;
 
-/// Timeout for a command.
-pub(crate) const COMMAND_TIMEOUT_SECS: u64 = 30;
-
-/// How long a command is retried without a leader. Longer than an election takes.
-pub(crate) const LEADERLESS_TIMEOUT: Span = Span::from_secs(6);
-
 /// A request and its response channel. The method in `engine` that sends it documents it.
 #[derive(Debug)]
 pub(crate) enum Request {

@@ -4,6 +4,7 @@
 //! Each state machine has `step(now, input, &mut outputs)`, which never blocks or fails, and
 //! `deadline()`. The daemon and the simulator run exactly this code.
 //!
+//! * [`node`]: connects the others, and starts and stops the manager.
 //! * [`manager`]: the Raft log, store, orchestrator, allocator and scheduler.
 //! * [`worker`]: a node's assignments, with one state machine per task.
 //! * [`dispatcher`] and [`worker_session`]: the two ends of a node's session with the leader.
@@ -23,6 +24,7 @@ pub mod image_gc;
 pub mod images;
 pub mod manager;
 pub mod mesh;
+pub mod node;
 pub mod orchestrator;
 pub mod raft;
 pub mod restore;

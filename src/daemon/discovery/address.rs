@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::daemon::storage::identity::Identity;
-use crate::host::disk::layout::DataRoot;
+use crate::daemon::storage::writer::StateWriter;
 use crate::host::net::address;
 use crate::model::address::{host_of, port_of};
 
@@ -20,7 +20,7 @@ pub(super) struct LocalAddress {
 /// of the route to `peers`.
 pub(super) fn detect(
     identity: &mut Identity,
-    data: &DataRoot,
+    writer: &StateWriter,
     stored: Option<IpAddr>,
     peers: impl Iterator<Item = IpAddr>,
 ) -> Option<LocalAddress> {
@@ -39,7 +39,8 @@ pub(super) fn detect(
     let address = SocketAddr::new(ip, port_of(&identity.advertise));
     if is_provisional && !ip.is_loopback() {
         // Persist it as if the user had configured it.
-        identity.set_advertise(address.to_string(), data);
+        identity.advertise = address.to_string();
+        writer.queue_identity(identity.clone());
     }
     Some(LocalAddress { address, configured })
 }

@@ -7,8 +7,6 @@
 //! certificate of the peer that answers. A node that is alive in gossip is not Down, and gossip
 //! alone never moves a task.
 //!
-//! **Invariant:** nothing here blocks, except to join the gossip thread when it stops.
-//!
 //! A node that was offline during a key rotation cannot decrypt gossip. The leader therefore
 //! periodically opens an empty connection to each node without a session. A node that has no
 //! manager connects back to that address and verifies the certificate. Managers do the same for the
@@ -45,6 +43,8 @@ use crate::model::protocol::peer::ManagerAddress;
 /// Delay before retrying a failed start.
 const START_RETRY_DELAY: Span = Span::from_secs(30);
 
+const STOP_POLL_INTERVAL: Span = Span::from_millis(10);
+
 /// Maximum number of persisted peer addresses. Any one peer is enough to find the others.
 const PEERS_MAX: usize = 16;
 
@@ -74,6 +74,8 @@ pub(crate) struct Discovery {
     host: Arc<Host>,
     node: NodeId,
     gossip: Option<Gossip>,
+    /// The previous instance. Its thread may be waiting for the disk, and holds the port.
+    stopping: Option<Gossip>,
     /// This node's RPC address.
     address: Option<SocketAddr>,
     /// The gossip address advertised to peers.
@@ -105,6 +107,7 @@ impl Discovery {
             host,
             node,
             gossip: None,
+            stopping: None,
             address: None,
             advertised: None,
             leader_term: None,
@@ -190,9 +193,13 @@ impl Discovery {
             return;
         }
         if let Some(gossip) = self.gossip.take() {
-            gossip.stop();
+            self.stopping = Some(gossip);
             self.beacons = BeaconSchedule::default();
             (self.next_memory_sample, self.memory_tenths) = (None, None);
+        }
+        self.stopping.take_if(|gossip| gossip.poll_stop());
+        if self.stopping.is_some() {
+            return self.retry_at = Some(now + STOP_POLL_INTERVAL);
         }
         self.advertised = advertise;
         let Some(advertise) = advertise else { return self.retry_at = None };
@@ -278,7 +285,8 @@ impl Discovery {
         rpc: &mut Rpc,
     ) {
         let stored = known.store.and_then(|store| store.node(self.node)?.address.parse().ok());
-        let detected = address::detect(identity, &self.host.data, stored, self.peer_ips(known));
+        let detected =
+            address::detect(identity, &self.host.state_writer, stored, self.peer_ips(known));
         let Some(LocalAddress { address, configured }) = detected else { return };
         let previous = self.address.replace(address);
         if previous == Some(address) {

@@ -1,6 +1,7 @@
 //! Lists, creates, removes, exports and imports this node's volumes.
 
 use crate::base::collections::BTreeSet;
+use crate::logic::node::COMMAND_TIMEOUT_SECS;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
@@ -13,7 +14,6 @@ use crate::base::id::TaskId;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::{Handle, SwarmState, wait_for_reply};
 use crate::daemon::moves;
-use crate::daemon::requests::COMMAND_TIMEOUT_SECS;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::pause::Pause;
 use crate::host::runtime::volume::archive::{ImportError, VolumeContent};

@@ -2,7 +2,6 @@
 //!
 //! It needs neither credentials nor the Raft log, so a locked manager runs it too.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::ExecutorEvent;
@@ -13,7 +12,7 @@ use super::proxy_client::ProxyClient;
 use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, TaskId};
-use crate::base::time::{Now, Span, Time};
+use crate::base::time::{Span, Time};
 use crate::daemon::error::Fatal;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::host::{Host, random_seed};
@@ -21,11 +20,10 @@ use crate::daemon::sink::Sink;
 use crate::daemon::storage::mesh_cache::{MeshCache, VirtualIps};
 use crate::daemon::storage::records;
 use crate::host::net::address;
-use crate::host::os::clock;
-use crate::logic::manager::io::Report;
+use crate::host::os::clock::{self, Clock};
 use crate::logic::worker::Worker;
 use crate::logic::worker::io::{Config, Input, Output};
-use crate::model::node::NodeDescription;
+use crate::logic::worker::queue::{self, WorkerQueue};
 use crate::model::protocol::control::Identity;
 use crate::model::task::Task;
 
@@ -33,11 +31,15 @@ use crate::model::task::Task;
 /// shutdown, because the daemon may be killed.
 const MESH_CACHE_DELAY: Span = Span::from_secs(1);
 
-/// The worker, its input queue and the components that perform its outputs.
-#[derive(Debug)]
+/// The worker and its executor, while no event loop owns them.
 pub(crate) struct LocalWorker {
-    worker: Worker,
-    inputs: VecDeque<Input>,
+    pub(crate) queue: WorkerQueue,
+    pub(crate) executor: Executor,
+}
+
+/// The components that perform the worker's outputs.
+pub(crate) struct Executor {
+    clock: Clock,
     actions: ActionPool,
     proxy: ProxyClient,
     _host_watch: WatchGuard,
@@ -89,18 +91,16 @@ impl LocalWorker {
             previous_mesh,
             sealed: host.sealed.load(),
         };
-        let worker = Worker::new(config, now);
+        let mut queue = WorkerQueue::new(Worker::new(config, now), !unrecorded.is_empty());
+        queue.push(Input::Interfaces(address::interface_addresses()));
+        queue.push(Input::Tick);
         let proxy = ProxyClient::start(host.proxy_config.clone(), events.clone())
             .map_err(|err| Fatal::new("cannot start the proxy thread", err))?;
         let host_watch = Arc::clone(&runner.host_settings)
             .watch(proxy.address_notifier())
             .map_err(|err| Fatal::new("cannot start the thread that watches the host", err))?;
-        Ok(Self {
-            worker,
-            inputs: VecDeque::from([
-                Input::Interfaces(address::interface_addresses()),
-                Input::Tick,
-            ]),
+        let executor = Executor {
+            clock: host.clock,
             actions: ActionPool::new(runner, unrecorded, events),
             proxy,
             _host_watch: host_watch,
@@ -108,84 +108,68 @@ impl LocalWorker {
             mesh_cache_due: None,
             virtual_ips,
             event_log: Arc::clone(&host.event_log),
-        })
+        };
+        Ok(Self { queue, executor })
     }
 
-    pub(crate) const fn state(&self) -> &Worker {
-        &self.worker
+    /// Writes the mesh cache and ends the worker. Returns the components that still have threads.
+    pub(crate) fn finish(mut self) -> (ActionPool, ProxyClient) {
+        self.executor.write_mesh_cache(self.queue.state());
+        (self.executor.actions, self.executor.proxy)
     }
+}
 
-    /// The node's description, with the host's current devices, routes and volumes.
-    pub(crate) fn description(&self) -> NodeDescription {
-        self.actions.current_description()
-    }
-
-    pub(crate) fn push(&mut self, input: Input) {
-        self.inputs.push_back(input);
-    }
-
-    pub(crate) fn has_inputs(&self) -> bool {
-        !self.inputs.is_empty()
-    }
-
-    /// Queues the worker's inputs that result from an event.
-    pub(crate) fn handle(&mut self, event: ExecutorEvent) {
-        match event {
+impl Executor {
+    /// Returns the worker's inputs that result from an event.
+    pub(crate) fn handle(&mut self, event: ExecutorEvent) -> Vec<queue::Input> {
+        let inputs = match event {
             ExecutorEvent::ActionFinished { task, outcome } => {
                 let outcome = self.actions.action_finished(task, outcome);
-                self.push(Input::ActionFinished { task, outcome });
+                vec![Input::ActionFinished { task, outcome }]
             }
             ExecutorEvent::ImageMissing { image, task, work } => {
                 self.actions.wait_for_image(image, task, work);
-                self.push(Input::Pulling { task });
+                vec![Input::Pulling { task }]
             }
             ExecutorEvent::PullFinished { image, pulled } => {
-                self.inputs.extend(self.actions.pull_finished(&image, &pulled));
+                self.actions.pull_finished(&image, &pulled)
             }
-            ExecutorEvent::Mounted { point } => self.inputs.extend(self.actions.mounted(&point)),
+            ExecutorEvent::Mounted { point } => self.actions.mounted(&point),
             ExecutorEvent::ProbeFinished { task, result } => {
                 self.actions.probe_finished();
-                self.push(Input::ProbeFinished { task, result });
+                vec![Input::ProbeFinished { task, result }]
             }
-            ExecutorEvent::Exited { task, exit } => self.push(Input::Exited { task, exit }),
+            ExecutorEvent::Exited { task, exit } => vec![Input::Exited { task, exit }],
             ExecutorEvent::RoutesApplied { generation, refused } => {
-                self.push(Input::RoutesApplied { generation, refused });
+                vec![Input::RoutesApplied { generation, refused }]
             }
-        }
+            ExecutorEvent::Recovered(tasks) => return vec![queue::Input::Recovered(tasks)],
+        };
+        inputs.into_iter().map(queue::Input::Worker).collect()
     }
 
     /// When [`Self::run_timers`] is next due.
-    pub(crate) fn deadline(&self) -> Option<Time> {
-        [self.worker.deadline(), self.mesh_cache_due].into_iter().flatten().min()
+    pub(crate) const fn deadline(&self) -> Option<Time> {
+        self.mesh_cache_due
     }
 
-    pub(crate) fn run_timers(&mut self, now: Time) {
-        if self.worker.deadline().is_some_and(|deadline| deadline <= now) {
-            self.push(Input::Tick);
-        }
+    pub(crate) fn run_timers(&mut self, now: Time, worker: &Worker) {
         if self.mesh_cache_due.take_if(|due| *due <= now).is_some() {
-            self.write_mesh_cache();
+            self.write_mesh_cache(worker);
         }
     }
 
-    /// Handles the next queued input. Returns the resulting status reports for the leader.
-    pub(crate) fn step(&mut self, now: Now) -> Vec<Report> {
-        let (mut outputs, mut reports) = (Vec::new(), Vec::new());
-        let Some(input) = self.inputs.pop_front() else { return reports };
-        // Tasks found without a record must reach the worker before the assignments that name them.
-        if let Input::Assignments(assignments) = &input
-            && self.worker.accepts(assignments)
-        {
-            self.worker.add_recovered(now, &self.actions.recover_from_assignments(assignments));
-        }
-        self.event_log.publish(self.worker.step_with_events(now, input, &mut outputs));
-        for output in outputs {
-            match output {
+    /// Returns the result of an output that has ended at once.
+    pub(crate) fn perform(&mut self, output: queue::Output) -> Option<queue::Input> {
+        match output {
+            queue::Output::Events(events) => self.event_log.publish(events),
+            queue::Output::Recover(assignments) => self.actions.recover(assignments),
+            queue::Output::Worker(output) => match output {
                 Output::RunAction { task, action, record } => {
                     self.actions.submit(task, action, record);
                 }
                 Output::CancelPrepare { task } => {
-                    self.inputs.extend(self.actions.cancel_prepare(task));
+                    return self.actions.cancel_prepare(task).map(queue::Input::Worker);
                 }
                 Output::Probe { task, probe } => self.actions.probe(task, probe),
                 Output::Lease { until } => self.actions.renew_lease(until),
@@ -195,12 +179,13 @@ impl LocalWorker {
                 Output::PersistFence { fence } => self.actions.persist_fence(fence),
                 Output::Routes { generation, table, first_error } => {
                     self.proxy.set_routes(generation, table, first_error);
-                    self.mesh_cache_due.get_or_insert(now.mono + MESH_CACHE_DELAY);
+                    self.mesh_cache_due.get_or_insert(self.clock.mono() + MESH_CACHE_DELAY);
                 }
-                Output::Report(report) => reports.push(report),
-            }
+                // A locked manager has no session. Its first one starts with a complete report.
+                Output::Report(_) => {}
+            },
         }
-        reports
+        None
     }
 
     /// Gives the proxy the credentials for its tunnels to other nodes.
@@ -208,14 +193,8 @@ impl LocalWorker {
         self.proxy.set_identity(identity);
     }
 
-    /// Writes the mesh cache and ends the worker. Returns the components that still have threads.
-    pub(crate) fn finish(mut self) -> (ActionPool, ProxyClient) {
-        self.write_mesh_cache();
-        (self.actions, self.proxy)
-    }
-
-    fn write_mesh_cache(&mut self) {
-        self.virtual_ips.update(self.worker.mesh_records());
-        self.mesh_cache.write(self.worker.mesh_records());
+    fn write_mesh_cache(&mut self, worker: &Worker) {
+        self.virtual_ips.update(worker.mesh_records());
+        self.mesh_cache.write(worker.mesh_records());
     }
 }

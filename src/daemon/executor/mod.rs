@@ -20,7 +20,7 @@ use self::actions::Work;
 use self::lanes::MissingImage;
 use crate::base::id::TaskId;
 use crate::host::images::Lease;
-use crate::logic::worker::io::{Exit, Outcome, ProbeResult, RefusedPort};
+use crate::logic::worker::io::{Exit, Outcome, ProbeResult, RecoveredTask, RefusedPort};
 
 /// A result from one of the executor's threads.
 #[derive(Debug)]
@@ -49,6 +49,8 @@ pub(crate) enum ExecutorEvent {
         task: TaskId,
         result: ProbeResult,
     },
+    /// These tasks had no record, and the leader has assigned them.
+    Recovered(Vec<RecoveredTask>),
     /// A container exited.
     Exited {
         task: TaskId,

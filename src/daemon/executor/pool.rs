@@ -15,12 +15,10 @@ use crate::base::time::Time;
 use crate::daemon::executor::actions::{ActionResult, ActionRunner, Work};
 use crate::daemon::executor::lanes::{Job, LaneKind, Lanes, MissingImage};
 use crate::daemon::executor::mount_waits::MountWaits;
-use crate::daemon::node_info;
 use crate::daemon::sink::Sink;
 use crate::host::images::Lease;
 use crate::logic::manager::io::{Assignments, Fence};
-use crate::logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe, RecoveredTask};
-use crate::model::node::NodeDescription;
+use crate::logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe};
 use crate::model::protocol::delivery::Contents;
 
 /// Maximum concurrent health check probes; further ones are queued. Each costs a thread and a 2 MiB
@@ -61,10 +59,6 @@ impl ActionPool {
         }
     }
 
-    pub(crate) fn current_description(&self) -> NodeDescription {
-        node_info::current_description(self.steps.description(), &self.steps.runtime)
-    }
-
     /// Discards queued work, cancels pulls and prevents new resources from being created.
     pub(crate) fn close(&mut self) {
         self.steps.close();
@@ -90,23 +84,18 @@ impl ActionPool {
         }
     }
 
-    /// Resolves the tasks without a record once complete assignments arrive: returns those that are
-    /// still assigned and removes the others.
-    pub(crate) fn recover_from_assignments(
-        &mut self,
-        assignments: &Assignments,
-    ) -> Vec<RecoveredTask> {
-        if self.unrecorded.is_empty() || !assignments.complete {
-            return Vec::new();
-        }
-        let unrecorded = std::mem::take(&mut self.unrecorded);
-        let recovered = self.steps.recover_from_assignments(&unrecorded, assignments);
-        let assigned: BTreeSet<_> = recovered.iter().map(|recovered| recovered.task.id).collect();
-        for task in &unrecorded - &assigned {
-            let steps = Arc::clone(&self.steps);
-            smol::unblock(move || steps.remove_orphan(task)).detach();
-        }
-        recovered
+    /// Resolves the tasks without a record: reports those that are assigned and removes the others.
+    pub(crate) fn recover(&mut self, assignments: Box<Assignments>) {
+        let mut unrecorded = std::mem::take(&mut self.unrecorded);
+        let (steps, events) = (Arc::clone(&self.steps), self.events.clone());
+        smol::unblock(move || {
+            let recovered = steps.recover_from_assignments(&unrecorded, &assignments);
+            unrecorded.retain(|id| recovered.iter().all(|it| it.task.id != *id));
+            if events.send_blocking(ExecutorEvent::Recovered(recovered)) {
+                unrecorded.into_iter().for_each(|task| steps.remove_orphan(task));
+            }
+        })
+        .detach();
     }
 
     /// Starts or queues an action.

@@ -28,6 +28,8 @@ pub(super) async fn leave(
     events: &Receiver<Event>,
     stop_requested: &mut bool,
 ) -> Result<(), RequestError> {
+    // A pending write of the identity would clear the flag.
+    host.state_writer.flush();
     identity.leaving = true;
     if let Err(err) = identity.write(host.data.path()) {
         log::warn!("cannot mark the node as leaving: {}", error_chain::format(&err));

@@ -45,16 +45,19 @@ impl LockedNode<'_> {
         let mut waiter = Waiter::new(self.host, events);
         let exit = loop {
             let now = self.host.clock.now();
-            worker.run_timers(now.mono);
-            while worker.has_inputs() {
-                // Reports are dropped: the first session starts with a complete one.
-                worker.step(now);
+            let LocalWorker { queue, executor } = &mut worker;
+            queue.run_timers(now.mono);
+            executor.run_timers(now.mono, queue.state());
+            while let Some(outputs) = queue.advance(now) {
+                let results = outputs.into_iter().filter_map(|it| executor.perform(it));
+                results.for_each(|input| queue.receive(now, input));
             }
-            let request = match waiter.next(worker.deadline(), None).await {
+            let deadline = queue.deadline().into_iter().chain(executor.deadline()).min();
+            let request = match waiter.next(deadline, None).await {
                 Some(Event::Request(request)) => *request,
                 Some(Event::Executor(event)) => {
                     self.shared.observe(&event);
-                    worker.handle(event);
+                    executor.handle(event).into_iter().for_each(|input| queue.receive(now, input));
                     continue;
                 }
                 Some(Event::Stop) => break Exit::Stop,
@@ -81,12 +84,12 @@ impl LockedNode<'_> {
                     log::info!("the host is shutting down");
                     break Exit::HostShutdown(reply_tx);
                 }
-                Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(worker.state().tasks())),
+                Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(queue.state().tasks())),
                 Request::Containers { reply_tx } => {
-                    reply(&reply_tx, Ok(worker.state().containers()))
+                    reply(&reply_tx, Ok(queue.state().containers()))
                 }
                 Request::Status { reply_tx } => {
-                    reply(&reply_tx, Ok(NodeStatus::new(worker.state(), None)));
+                    reply(&reply_tx, Ok(NodeStatus::new(queue.state(), None)));
                 }
                 Request::Leave { .. } => request.fail(RequestError::LockedLeave),
                 Request::Init { request: InitRequest { force_new_cluster: false, .. }, .. }

@@ -22,11 +22,10 @@ use self::enter::SwarmEntry;
 use self::locked::{LockedNode, Outcome};
 use super::error::{Fatal, RequestError, reply};
 use super::event::Event;
-use super::event_loop::{EventLoop, Exit, Node};
+use super::event_loop::{EventLoop, Exit, Threads};
 use super::executor::local_worker::LocalWorker;
 use super::handle::{Shared, SwarmState};
 use super::host::Host;
-use super::manager::LocalManager;
 use super::sink::Sink;
 use super::storage::identity::Identity;
 use crate::base::error_chain;
@@ -64,11 +63,11 @@ impl Lifecycle<'_> {
                 }
                 Outcome::Unlocked(event_loop) => {
                     (self.start_api)()?;
-                    let (Node { worker, manager, rpc }, exit) =
+                    let (Threads { worker, storage, rpc }, exit) =
                         Box::pin(event_loop.run(self.events)).await;
                     let stop_threads = || {
                         rpc.stop();
-                        manager.into_iter().for_each(LocalManager::stop);
+                        storage.stop();
                     };
                     self.finish(identity, worker, stop_threads, exit).await?
                 }
@@ -122,11 +121,12 @@ impl Lifecycle<'_> {
                 SwarmEntry::Created { bootstrap, certificate_validity, unlock, reply_tx },
             ) => {
                 let key = unlock.map(|(_, key)| key);
-                event_loop.set_pending_init(bootstrap, certificate_validity, key, reply_tx);
+                event_loop.configure_cluster(bootstrap, certificate_validity, key);
+                event_loop.set_pending_init(reply_tx);
                 Some(event_loop)
             }
             (Ok(mut event_loop), SwarmEntry::Restored { reply_tx, .. }) => {
-                event_loop.set_pending_restore(reply_tx);
+                event_loop.set_pending_init(reply_tx);
                 Some(event_loop)
             }
             (Ok(event_loop), SwarmEntry::Joined { role, reply_tx }) => {

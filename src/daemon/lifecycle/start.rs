@@ -4,13 +4,12 @@
 use std::sync::Arc;
 
 use crate::base::error_chain;
-use crate::base::rng::Rng;
 use crate::daemon::error::Fatal;
-use crate::daemon::event_loop::{EventLoop, Node, NodeConfig};
+use crate::daemon::event_loop::{EventLoop, NodeConfig, Threads};
 use crate::daemon::executor::local_worker::LocalWorker;
 use crate::daemon::handle::Shared;
 use crate::daemon::host::{Host, random_seed};
-use crate::daemon::manager::LocalManager;
+use crate::daemon::manager::ManagerStorage;
 use crate::daemon::options::PEER_SOCKET;
 use crate::daemon::rpc::{Rpc, RpcConfig};
 use crate::daemon::security::certificates;
@@ -21,7 +20,7 @@ use crate::daemon::storage::node_files;
 use crate::host::peers::{Clocks, Endpoint};
 use crate::host::pki::{Authority, Credentials, CredentialsError, Trust};
 use crate::host::secrets::vault::Vault;
-use crate::logic::manager::wire;
+use crate::logic::manager::{Manager, wire};
 use crate::logic::store::Store;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::Role;
@@ -30,8 +29,7 @@ use crate::model::node::Role;
 pub(super) struct UnlockedState {
     config: NodeConfig,
     credentials: Credentials,
-    /// `None` on a worker.
-    manager: Option<LocalManager>,
+    storage: ManagerStorage,
 }
 
 /// Recovers the node from its credentials, Raft log and task directories.
@@ -43,14 +41,14 @@ pub(super) fn start_node(
 ) -> Result<EventLoop, Fatal> {
     let state = UnlockedState::open(host, shared, identity, vault)?;
     let worker = LocalWorker::start(host, identity.node, Sink::new(&shared.events), |id| {
-        state.manager.as_ref()?.state().store().task(id).map(|task| (**task).clone())
+        state.config.manager.as_ref()?.store().task(id).map(|task| (**task).clone())
     })?;
     state.into_event_loop(host, shared, worker).map_err(|failed| failed.0)
 }
 
 impl UnlockedState {
     pub(super) fn open(
-        host: &Host,
+        host: &Arc<Host>,
         shared: &Shared,
         identity: &Identity,
         vault: Vault,
@@ -58,8 +56,10 @@ impl UnlockedState {
         if let Err(err) = vault.finish_transition() {
             log::error!("{} (will retry)", error_chain::format(&err));
         }
-        let (managers, request_ids) = (host.read_managers()?, Rng::from_entropy(random_seed()?));
-        let open_manager = || open_manager(host, shared, identity, &vault);
+        let (managers, seeds) = (host.read_managers()?, [random_seed()?, random_seed()?]);
+        let events = Sink::new(&shared.events);
+        let mut storage = ManagerStorage::new(Arc::clone(host), vault.clone(), events);
+        let mut open_manager = || open_manager(host, identity, &mut storage);
         let (credentials, bootstrap_ca, manager) = match load_credentials(host, identity, &vault)? {
             Ok(credentials) if credentials.verified().identity.role == Role::Worker => {
                 host.clear_raft_log()?;
@@ -73,7 +73,7 @@ impl UnlockedState {
             Err(problem) => {
                 let manager = open_manager()?;
                 let (credentials, bootstrap_ca) =
-                    issue_credentials(host, identity, manager.state().store(), &problem)?;
+                    issue_credentials(host, identity, manager.store(), &problem)?;
                 vault
                     .persist_credentials(&credentials)
                     .map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
@@ -81,8 +81,8 @@ impl UnlockedState {
             }
         };
         let config =
-            NodeConfig { identity: identity.clone(), request_ids, managers, bootstrap_ca, vault };
-        Ok(Self { config, credentials, manager })
+            NodeConfig { identity: identity.clone(), seeds, manager, managers, bootstrap_ca };
+        Ok(Self { config, credentials, storage })
     }
 
     /// Starts the RPC thread and assembles the event loop.
@@ -95,14 +95,14 @@ impl UnlockedState {
         shared: &Arc<Shared>,
         worker: LocalWorker,
     ) -> Result<EventLoop, Box<(Fatal, LocalWorker)>> {
-        let Self { config, credentials, manager } = self;
-        match start_rpc(host, shared, &config, credentials) {
+        let Self { config, credentials, storage } = self;
+        match start_rpc(host, shared, &config, storage.vault(), credentials) {
             Ok(rpc) => {
-                let node = Node { worker, manager, rpc };
-                Ok(EventLoop::new(Arc::clone(host), Arc::clone(shared), node, config))
+                let threads = Threads { worker, storage, rpc };
+                Ok(EventLoop::new(Arc::clone(host), Arc::clone(shared), threads, config))
             }
             Err(fatal) => {
-                manager.into_iter().for_each(LocalManager::stop);
+                storage.stop();
                 Err(Box::new((fatal, worker)))
             }
         }
@@ -113,14 +113,13 @@ impl UnlockedState {
 /// would then lead an empty cluster in place of its own.
 fn open_manager(
     host: &Host,
-    shared: &Shared,
     identity: &Identity,
-    vault: &Vault,
-) -> Result<LocalManager, Fatal> {
-    let manager = LocalManager::open(host, identity, vault, Sink::new(&shared.events))?;
-    let (raft, remedy) = (manager.state().raft(), Remedy::for_log(&host.data, identity.node));
+    storage: &mut ManagerStorage,
+) -> Result<Manager, Fatal> {
+    let manager = storage.open(identity)?;
+    let (raft, remedy) = (manager.raft(), Remedy::for_log(&host.data, identity.node));
     let is_alone = raft.is_sole_voter() || raft.members().is_empty() && remedy == Remedy::ResetNode;
-    if is_alone && !manager.state().is_bootstrapped() && node_files::has_seen_cluster(&host.data) {
+    if is_alone && !manager.is_bootstrapped() && node_files::has_seen_cluster(&host.data) {
         let log = host.data.raft().join("wal-*.seg");
         let problem = format!("the Raft log {} is missing, empty or zeroed", log.display());
         return Err(remedy.refuse(&host.data, problem));
@@ -176,6 +175,7 @@ fn start_rpc(
     host: &Host,
     shared: &Shared,
     config: &NodeConfig,
+    vault: &Vault,
     credentials: Credentials,
 ) -> Result<Rpc, Fatal> {
     let failed = |err| Fatal::new("cannot use this node's certificate", err);
@@ -193,7 +193,7 @@ fn start_rpc(
         listen,
         events: Sink::new(&shared.events),
         clock: host.clock,
-        vault: config.vault.clone(),
+        vault: vault.clone(),
         description,
         advertise: identity.advertise.clone(),
         managers: config.managers.clone(),

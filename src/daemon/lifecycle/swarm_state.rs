@@ -126,9 +126,9 @@ impl Host {
     /// Removes the swarm's containers, networks, ports and state. Volumes and images remain, as in
     /// Docker. Safe to interrupt and repeat.
     pub(crate) fn remove_swarm(&self) -> Result<(), Fatal> {
-        self.mesh_cache().remove();
         // Flush pending writes so that none lands after the removal.
         self.state_writer.flush();
+        self.mesh_cache().remove();
         self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
         let tasks = records::task_ids(&self.data)
             .map_err(|err| Fatal::new("cannot list the task directories", err))?;

@@ -1,19 +1,18 @@
-//! Connects this node's [`Manager`] state machine to its Raft log and to the callers that wait for
-//! its commands.
+//! A manager's files: opens and writes its Raft log, and runs the node's storage jobs on the pool.
 
+pub(crate) mod callers;
 pub(crate) mod init;
-pub(crate) mod proposals;
-pub(crate) mod quorum;
 
-use std::collections::VecDeque;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
-use crate::base::collections::BTreeMap;
+use smol::Task;
+
 use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::time::{Now, Span, Time};
+use crate::base::time::Span;
 use crate::daemon::error::Fatal;
 use crate::daemon::host::{Host, random_seed};
+use crate::daemon::security::autolock;
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::damage::Remedy;
 use crate::daemon::storage::identity::Identity;
@@ -21,15 +20,12 @@ use crate::daemon::storage::log_thread::{
     self, LogEvent, LogRequest, LogThread, OpenedLog, Persist,
 };
 use crate::host::secrets::vault::Vault;
-use crate::logic::cluster_events::{ClusterEvents, Context};
 use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Config, Input, Output};
-use crate::logic::raft::codec;
-use crate::logic::raft::io::Timing;
+use crate::logic::manager::io::Config;
+use crate::logic::node::io::{StorageJob, StorageResult};
+use crate::logic::raft::io::{Snapshot, Timing};
 use crate::model::address::advertised_or_source;
-use crate::model::cluster::{BootstrapOptions, FEATURE_LEVEL};
-use crate::model::event::Event;
-use crate::model::node::{NodeDescription, NodeState};
+use crate::model::cluster::FEATURE_LEVEL;
 
 /// Worker status reports are batched for this long before they are appended to the Raft log.
 const REPORT_BATCH: Span = Span::from_millis(100);
@@ -37,30 +33,127 @@ const REPORT_BATCH: Span = Span::from_millis(100);
 /// The log is compacted when it has grown by this much since the last snapshot.
 const SNAPSHOT_AFTER_BYTES: u64 = 4 << 20;
 
-/// The manager, its input queue and its log thread.
-///
-/// Methods that return outputs have already performed those that write to disk.
-#[derive(Debug)]
-pub(crate) struct LocalManager {
-    manager: Manager,
-    inputs: VecDeque<Input>,
-    log: LogThread,
+pub(crate) struct ManagerStorage {
+    files: Files,
+    /// `None` on a worker.
+    log: Option<LogThread>,
     /// Collected until [`Self::flush`], so that one fsync covers a whole batch of events.
     writes: Vec<Persist>,
-    events: ClusterEvents,
+    job: Option<Task<(StorageResult, Option<LogThread>)>>,
 }
 
-impl LocalManager {
-    /// Recovers a manager from its Raft log. With an empty log it waits for the leader's state.
+/// The operations that wait for the disk.
+#[derive(Clone)]
+struct Files {
+    host: Arc<Host>,
+    vault: Vault,
+    events: Sink<LogEvent>,
+}
+
+impl ManagerStorage {
+    pub(crate) const fn new(host: Arc<Host>, vault: Vault, events: Sink<LogEvent>) -> Self {
+        Self { files: Files { host, vault, events }, log: None, writes: Vec::new(), job: None }
+    }
+
+    pub(crate) const fn vault(&self) -> &Vault {
+        &self.files.vault
+    }
+
+    /// Recovers the manager from its Raft log, before the event loop starts.
     ///
     /// # Errors
     /// Also if the log has lost writes and this manager would lead alone with the rest.
-    pub(crate) fn open(
-        host: &Host,
-        identity: &Identity,
-        vault: &Vault,
-        events: Sink<LogEvent>,
-    ) -> Result<Self, Fatal> {
+    pub(crate) fn open(&mut self, identity: &Identity) -> Result<Manager, Fatal> {
+        let (manager, log) = self.files.open(identity)?;
+        self.log = Some(log);
+        Ok(manager)
+    }
+
+    pub(crate) fn start(&mut self, job: StorageJob, identity: &Identity) {
+        let (files, identity) = (self.files.clone(), identity.clone());
+        let closed = self.log.take_if(|_| matches!(job, StorageJob::DeleteLog));
+        self.job = Some(smol::unblock(move || {
+            closed.into_iter().for_each(LogThread::stop);
+            files.run(job, &identity)
+        }));
+    }
+
+    /// Waits for the end of a job. The wait may be cancelled.
+    pub(crate) async fn finished(&mut self) -> StorageResult {
+        let Some(job) = &mut self.job else { return std::future::pending().await };
+        let (result, opened) = job.await;
+        (self.job, self.log) = (None, opened.or(self.log.take()));
+        result
+    }
+
+    pub(crate) fn write(&mut self, write: Persist) {
+        self.writes.push(write);
+    }
+
+    pub(crate) fn save_snapshot(&mut self, manager: Option<&Manager>, snapshot: Snapshot) {
+        self.flush(manager);
+        if let Some(log) = &self.log {
+            log.send(LogRequest::Snapshot(snapshot));
+        }
+    }
+
+    /// Drops the writes that depend on a failed one, and lets the log accept new ones.
+    pub(crate) fn resume(&mut self) {
+        self.writes.clear();
+        self.log.iter().for_each(|log| log.send(LogRequest::Resume));
+    }
+
+    /// Sends the collected writes to the log thread, or drops them if their manager has stopped.
+    pub(crate) fn flush(&mut self, manager: Option<&Manager>) {
+        let writes = std::mem::take(&mut self.writes);
+        let (Some(manager), Some(log)) = (manager, &mut self.log) else { return };
+        if let Some(cluster) = manager.store().cluster() {
+            log.set_feature_level(cluster.feature_level);
+        }
+        if !writes.is_empty() {
+            log.send(LogRequest::Batch(writes));
+        }
+    }
+
+    /// Waits for the job and the flushed writes, because the caller may remove the files next.
+    pub(crate) fn stop(self) {
+        let opened = self.job.and_then(|job| smol::block_on(job).1);
+        opened.into_iter().chain(self.log).for_each(LogThread::stop);
+    }
+}
+
+impl Files {
+    fn run(&self, job: StorageJob, identity: &Identity) -> (StorageResult, Option<LogThread>) {
+        match job {
+            StorageJob::CreateLog => {
+                match self.host.clear_raft_log().and_then(|()| self.open(identity)) {
+                    Ok((manager, log)) => {
+                        (StorageResult::LogCreated(Ok(Box::new(manager))), Some(log))
+                    }
+                    Err(err) => (StorageResult::LogCreated(Err(error_chain::format(&err))), None),
+                }
+            }
+            StorageJob::DeleteLog => {
+                if let Err(err) = self.host.clear_raft_log() {
+                    // Not fatal: the log is also cleared before the next one is created.
+                    log::warn!("{}", error_chain::format(&err));
+                }
+                if let Err(err) = self.vault.disable_after_demotion() {
+                    log::error!(
+                        "cannot store this node's keys unlocked: {}",
+                        error_chain::format(&err)
+                    );
+                }
+                (StorageResult::LogDeleted, None)
+            }
+            StorageJob::Reseal { version, key } => {
+                (autolock::reseal(&self.vault, version, key.as_ref()), None)
+            }
+        }
+    }
+
+    fn open(&self, identity: &Identity) -> Result<(Manager, LogThread), Fatal> {
+        let Self { host, vault, events } = self;
         let OpenedLog { wal, recovered, lost_writes } =
             log_thread::open(&host.data, identity.node, vault)?;
         let config = Config {
@@ -78,121 +171,8 @@ impl LocalManager {
         if let Some(problem) = lost_writes.filter(|_| manager.raft().is_sole_voter()) {
             return Err(Remedy::for_log(&host.data, identity.node).refuse(&host.data, problem));
         }
-        let log = LogThread::start(wal, host.data.raft(), events)
+        let log = LogThread::start(wal, host.data.raft(), events.clone())
             .map_err(|err| Fatal::new("cannot start the log thread", err))?;
-        let events = ClusterEvents::new(identity.node);
-        Ok(Self { manager, inputs: VecDeque::new(), log, writes: Vec::new(), events })
-    }
-
-    pub(crate) const fn state(&self) -> &Manager {
-        &self.manager
-    }
-
-    pub(crate) fn push(&mut self, input: Input) {
-        self.inputs.push_back(input);
-    }
-
-    /// Decodes and queues a Raft message.
-    pub(crate) fn receive(&mut self, from: NodeId, bytes: &[u8]) {
-        match codec::decode_message(bytes) {
-            Ok(message) => self.push(Input::Peer { from, message }),
-            Err(err) => {
-                log::warn!("invalid Raft message from node {from}: {}", error_chain::format(&err))
-            }
-        }
-    }
-
-    pub(crate) fn has_inputs(&self) -> bool {
-        !self.inputs.is_empty()
-    }
-
-    pub(crate) fn run_timers(&mut self, now: Time) {
-        if self.manager.deadline().is_some_and(|deadline| deadline <= now) {
-            self.push(Input::Tick);
-        }
-    }
-
-    /// Handles the next queued input. Returns `None` if there is none.
-    pub(crate) fn step(&mut self, now: Now) -> Option<Vec<Output>> {
-        let input = self.inputs.pop_front()?;
-        if matches!(input, Input::PersistFailed { .. }) {
-            // The manager is about to roll back its proposals, so discard their writes.
-            self.writes.clear();
-            self.log.send(LogRequest::Resume);
-        }
-        Some(self.run(|manager, out| manager.step(now, input, out)))
-    }
-
-    pub(crate) fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
-        self.manager.set_bootstrap_options(options);
-    }
-
-    /// Creates a new cluster, unless the log already has one.
-    pub(crate) fn bootstrap(&mut self, now: Now, description: NodeDescription) -> Vec<Output> {
-        if self.manager.is_bootstrapped() {
-            return Vec::new();
-        }
-        self.run(|manager, out| manager.bootstrap(now, description, out))
-    }
-
-    /// Makes this manager the only voter of a new epoch, if it has the cluster's complete state.
-    pub(crate) fn force_new_cluster(&mut self, now: Now) -> Vec<Output> {
-        self.run(|manager, out| manager.force_new_cluster(now, out))
-    }
-
-    /// Returns the cluster's events since the previous call. A follower takes the node states from
-    /// `leader_states`.
-    pub(crate) fn poll_events(
-        &mut self,
-        leader_states: &BTreeMap<NodeId, NodeState>,
-    ) -> Vec<Event> {
-        let manager = &self.manager;
-        let node_state = |node| match leader_states.get(&node) {
-            Some(state) if !manager.is_leader() => *state,
-            _ => manager.node_state(node),
-        };
-        self.events.poll(Context {
-            store: manager.store(),
-            feed: manager.feed(),
-            last_index: manager.raft().last_index(),
-            leader: manager.raft().leader(),
-            node_state: &node_state,
-        })
-    }
-
-    /// Sends the collected writes to the log thread.
-    pub(crate) fn flush(&mut self) {
-        if let Some(cluster) = self.manager.store().cluster() {
-            self.log.set_feature_level(cluster.feature_level);
-        }
-        if !self.writes.is_empty() {
-            self.log.send(LogRequest::Batch(std::mem::take(&mut self.writes)));
-        }
-    }
-
-    /// Waits until the flushed writes are on disk.
-    pub(crate) fn stop(self) {
-        self.log.stop();
-    }
-
-    fn run(&mut self, call: impl FnOnce(&mut Manager, &mut Vec<Output>)) -> Vec<Output> {
-        let mut outputs = Vec::new();
-        call(&mut self.manager, &mut outputs);
-        outputs.into_iter().filter_map(|output| self.write_to_disk(output)).collect()
-    }
-
-    /// Performs an output that writes to disk, or returns any other.
-    fn write_to_disk(&mut self, output: Output) -> Option<Output> {
-        match output {
-            Output::Persist { ticket, write, urgent } => {
-                self.writes.push(Persist { ticket, write, urgent });
-            }
-            Output::SaveSnapshot { snapshot } => {
-                self.flush();
-                self.log.send(LogRequest::Snapshot(snapshot));
-            }
-            other => return Some(other),
-        }
-        None
+        Ok((manager, log))
     }
 }

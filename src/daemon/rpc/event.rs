@@ -22,6 +22,13 @@ use crate::model::protocol::peer::{
 /// available now.
 pub(crate) type PeerResponder<T> = Sender<Result<T, Refusal>>;
 
+/// Answers an event. A caller that has disconnected is not an error.
+pub(crate) fn respond<T>(responder: &Sender<T>, response: T) {
+    if responder.try_send(response).is_err() {
+        log::debug!("a call was cancelled before its response");
+    }
+}
+
 #[derive(Debug)]
 pub(crate) enum RpcEvent {
     /// A Raft message from another manager.

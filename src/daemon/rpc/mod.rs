@@ -41,7 +41,9 @@ use crate::base::collections::BTreeMap;
 pub(crate) use self::calls::http::ContainerQuery;
 pub(crate) use self::directory::Hints;
 use self::directory::ManagerDirectory;
-pub(crate) use self::event::{IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent};
+pub(crate) use self::event::{
+    IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent, respond,
+};
 pub use self::thread::RpcClient;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
@@ -398,7 +400,7 @@ impl Rpc {
 
     /// Replaces the trusted roots and persists them in the background. A node that restarts before
     /// the write receives them again.
-    pub(crate) fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
+    fn install_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
         self.shared.endpoint.trust().set_roots(roots.clone())?;
         let mut credentials = self.shared.credentials();
         // If these roots did not issue the current certificate, they are persisted with the next
@@ -414,12 +416,12 @@ impl Rpc {
         Ok(())
     }
 
-    /// Like [`Self::set_roots`], for roots (DER) that the leader has sent.
-    pub(crate) fn set_roots_from_leader(&self, roots: Vec<Vec<u8>>) {
+    /// Parses and installs the roots (DER) from the leader or the store.
+    pub(crate) fn set_roots(&self, roots: Vec<Vec<u8>>) {
         let roots: Result<Vec<Root>, _> = roots.into_iter().map(Root::parse).collect();
-        if let Err(err) = roots.and_then(|roots| self.set_roots(roots)) {
+        if let Err(err) = roots.and_then(|roots| self.install_roots(roots)) {
             let err = error_chain::format(&err);
-            log::warn!("cannot use the root certificates from the leader: {err}");
+            log::error!("cannot use the swarm's root certificates: {err}");
         }
     }
 

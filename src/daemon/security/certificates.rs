@@ -11,42 +11,28 @@ use crate::model::node::Role;
 use crate::model::security::cluster_trust::ClusterTrust;
 use crate::model::security::validity::{CERTIFICATE_LIFETIME, TimeSources, Validity};
 
-/// The cluster's trust record, with the root key loaded for signing.
-#[derive(Debug)]
-pub(super) struct Issuer {
-    pub(super) record: TrustRecord,
-    authority: Authority,
+/// Parses the issuing root and checks its key.
+pub(crate) fn parse_trust(stored: StoredTrust) -> Result<TrustRecord, PkiError> {
+    let authority = issuer(&stored.trust)?;
+    let root = authority.root();
+    Ok(TrustRecord::new(stored, root.digest(), root.validity().not_before, clock::build_time()))
 }
 
-impl Issuer {
-    pub(super) fn new(stored: StoredTrust) -> Result<Self, PkiError> {
-        let key = NodeKey::from_pkcs8(stored.trust.key.clone())?;
-        let root = stored.trust.roots.first().cloned().unwrap_or_default();
-        let authority = Authority::from_parts(root, key)?;
-        let (digest, not_before) =
-            (authority.root().digest(), authority.root().validity().not_before);
-        Ok(Self {
-            record: TrustRecord::new(stored, digest, not_before, clock::build_time()),
-            authority,
-        })
-    }
+/// Issues a certificate for a CSR.
+pub(super) fn issue(
+    record: &TrustRecord,
+    store: &Store,
+    csr: &[u8],
+    node: NodeId,
+    role: Role,
+) -> Result<Vec<u8>, PkiError> {
+    let validity = record.new_validity(clock::wall(), store);
+    issuer(record.trust())?.issue(&SigningRequest::parse(csr)?, node, role, validity)
+}
 
-    /// The roots that nodes are to trust.
-    pub(super) fn roots(&self) -> Result<Vec<Root>, PkiError> {
-        self.record.trust().roots.iter().cloned().map(Root::parse).collect()
-    }
-
-    /// Issues a certificate for a CSR.
-    pub(super) fn issue(
-        &self,
-        csr: &[u8],
-        node: NodeId,
-        role: Role,
-        store: &Store,
-    ) -> Result<Vec<u8>, PkiError> {
-        let validity = self.record.new_validity(clock::wall(), store);
-        self.authority.issue(&SigningRequest::parse(csr)?, node, role, validity)
-    }
+fn issuer(trust: &ClusterTrust) -> Result<Authority, PkiError> {
+    let root = trust.roots.first().cloned().unwrap_or_default();
+    Authority::from_parts(root, NodeKey::from_pkcs8(trust.key.clone())?)
 }
 
 /// Generates a root CA.
@@ -96,9 +82,10 @@ pub(crate) fn restored_credentials(store: &Store, node: NodeId) -> Result<Creden
         StoredTrust::read(store, None).map_err(|err| Fatal::new("its CA is invalid", err))?;
     let stored = stored.ok_or_else(|| Fatal::message("it holds no CA"))?;
     let issue = || {
-        let (issuer, key) = (Issuer::new(stored)?, NodeKey::generate()?);
-        let certificate = issuer.issue(&key.create_csr()?, node, Role::Manager, store)?;
-        Credentials::new(key, certificate, issuer.roots()?, clock::wall())
+        let (record, key) = (parse_trust(stored)?, NodeKey::generate()?);
+        let certificate = issue(&record, store, &key.create_csr()?, node, Role::Manager)?;
+        let roots = record.trust().roots.iter().cloned().map(Root::parse);
+        Credentials::new(key, certificate, roots.collect::<Result<_, _>>()?, clock::wall())
     };
     issue().map_err(|err| Fatal::new("its CA cannot issue a certificate", err))
 }
@@ -115,12 +102,12 @@ mod tests {
         // The leader's clock was ahead when the renewal was forced.
         let renew_since = Wall(clock::wall().0 + Span::from_secs(100_000).0 + 999_999);
         trust.renew_since = renew_since;
-        let issuer = Issuer::new(StoredTrust { trust, version: 1, updated: Wall(0) }).unwrap();
+        let record = parse_trust(StoredTrust { trust, version: 1, updated: Wall(0) }).unwrap();
         let csr = NodeKey::generate().unwrap().create_csr().unwrap();
-        let issued = issuer.issue(&csr, NodeId::new(1), Role::Worker, &Store::default()).unwrap();
+        let issued = issue(&record, &Store::default(), &csr, NodeId::new(1), Role::Worker).unwrap();
         let issued = authority.root().verify(&issued).unwrap().validity.not_before;
         let new = CertificateId { root: authority.root().digest(), issued };
-        assert!(!issuer.record.is_stale(&new), "{new:?}");
-        assert!(issuer.record.is_stale(&CertificateId { issued: renew_since, ..new }));
+        assert!(!record.is_stale(&new), "{new:?}");
+        assert!(record.is_stale(&CertificateId { issued: renew_since, ..new }));
     }
 }

@@ -5,10 +5,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::error_chain;
 use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::requests::InitRequest;
-use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file;
 use crate::host::net::address;
 use crate::model::encoding::wire::Kind;
@@ -33,18 +31,6 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Changes and persists the advertise address. A failed write is only logged.
-    pub(crate) fn set_advertise(&mut self, address: String, data: &DataRoot) {
-        self.advertise = address;
-        if let Err(err) = self.write(data.path()) {
-            log::error!(
-                "cannot persist the address {}: {}",
-                self.advertise,
-                error_chain::format(&err)
-            );
-        }
-    }
-
     pub(crate) fn path(data_root: &Path) -> PathBuf {
         data_root.join("node/identity")
     }

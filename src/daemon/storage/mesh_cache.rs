@@ -37,11 +37,12 @@ struct Cached {
 #[derive(Debug)]
 pub(crate) struct MeshCache {
     path: PathBuf,
+    writer: StateWriter,
 }
 
 impl MeshCache {
-    pub(crate) fn new(exec_root: &Path) -> Self {
-        Self { path: exec_root.join("services") }
+    pub(crate) fn new(exec_root: &Path, writer: StateWriter) -> Self {
+        Self { path: exec_root.join("services"), writer }
     }
 
     pub(crate) fn write(&self, records: &MeshRecords) {
@@ -50,12 +51,9 @@ impl MeshCache {
             has_advisory_fields: records.has_outbound_only_node() || records.has_hostnames(),
             has_fallbacks: records.has_fallbacks(),
         };
-        if let Err(err) =
-            state_file::write_unsynced(&self.path, Kind::MESH, FORMAT_VERSION, &cached)
-        {
-            let err = error_chain::format(&err);
-            log::warn!("cannot cache the mesh records for the next start: {err}");
-        }
+        let path = self.path.clone();
+        let write = move || state_file::write_unsynced(&path, Kind::MESH, FORMAT_VERSION, &cached);
+        self.writer.queue("the cache of mesh records", false, Box::new(move |_, _| write()));
     }
 
     /// Reads and deletes the cache. Returns `None` if no proxy from an earlier run can exist.

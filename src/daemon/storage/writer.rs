@@ -6,28 +6,35 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::identity::Identity;
 use super::node_files::{self, StoredGossip};
 use crate::base::error_chain;
 use crate::host::disk::layout::DataRoot;
+use crate::host::disk::state_file::StateFileError;
 use crate::logic::mesh::MeshRecord;
 use crate::model::protocol::peer::ManagerAddress;
 
-/// Pending writes. Newer content replaces what is pending.
-#[derive(Debug, Default)]
-struct PendingWrites {
-    managers: Option<Vec<ManagerAddress>>,
-    gossip: Option<StoredGossip>,
-    /// The gossip keys changed, so the write must be synced.
-    keys_changed: bool,
-    virtual_ips: Option<Vec<MeshRecord>>,
-    sync_virtual_ips: bool,
+/// Writes one file. The flag says whether the write must be synced.
+type Write = Box<dyn FnOnce(&DataRoot, bool) -> Result<(), StateFileError> + Send>;
+
+/// A pending write. There is at most one for each file.
+struct Pending {
+    file: &'static str,
+    sync: bool,
+    write: Write,
+}
+
+impl std::fmt::Debug for Pending {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.file)
+    }
 }
 
 /// The background writer. Clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct StateWriter {
     data: DataRoot,
-    pending: Arc<Mutex<PendingWrites>>,
+    pending: Arc<Mutex<Vec<Pending>>>,
     /// Held while files are written.
     writing: Arc<Mutex<()>>,
 }
@@ -37,31 +44,41 @@ impl StateWriter {
         Self { data, pending: Arc::default(), writing: Arc::default() }
     }
 
-    /// Queues a write of the manager addresses.
+    pub(crate) fn queue_identity(&self, identity: Identity) {
+        self.queue(
+            "this node's address",
+            true,
+            Box::new(move |data, _| identity.write(data.path())),
+        );
+    }
+
     pub(crate) fn queue_managers(&self, managers: Vec<ManagerAddress>) {
-        lock(&self.pending).managers = Some(managers);
-        self.spawn_flush();
+        let write: Write = Box::new(move |data, _| node_files::write_managers(data, &managers));
+        self.queue("the managers' addresses", true, write);
     }
 
-    /// Queues a write of the gossip state.
     pub(crate) fn queue_gossip(&self, state: StoredGossip, new_keys: bool) {
-        let mut pending = lock(&self.pending);
-        pending.gossip = Some(state);
-        pending.keys_changed |= new_keys;
-        drop(pending);
-        self.spawn_flush();
+        let write: Write = Box::new(move |data, sync| match sync {
+            true => node_files::write_gossip(data, &state),
+            false => node_files::write_gossip_unsynced(data, &state),
+        });
+        self.queue("the gossip state", new_keys, write);
     }
 
-    /// Queues a write of the services' virtual IPs.
     pub(crate) fn queue_virtual_ips(&self, records: Vec<MeshRecord>, sync: bool) {
-        let mut pending = lock(&self.pending);
-        pending.virtual_ips = Some(records);
-        pending.sync_virtual_ips |= sync;
-        drop(pending);
-        self.spawn_flush();
+        let write: Write =
+            Box::new(move |data, sync| node_files::write_virtual_ips(data, &records, sync));
+        self.queue("the virtual IPs", sync, write);
     }
 
-    fn spawn_flush(&self) {
+    /// Replaces the pending write of `file`. The new write is synced if that one had to be.
+    pub(super) fn queue(&self, file: &'static str, sync: bool, write: Write) {
+        let mut pending = lock(&self.pending);
+        if let Some(older) = pending.iter_mut().find(|it| it.file == file) {
+            *older = Pending { file, sync: sync || older.sync, write };
+            return;
+        }
+        pending.push(Pending { file, sync, write });
         let writer = self.clone();
         smol::unblock(move || writer.flush()).detach();
     }
@@ -69,23 +86,11 @@ impl StateWriter {
     /// Flushes the pending writes, blocking until they are done.
     pub(crate) fn flush(&self) {
         let _guard = lock(&self.writing);
-        let PendingWrites { managers, gossip, keys_changed, virtual_ips, sync_virtual_ips } =
-            std::mem::take(&mut *lock(&self.pending));
-        if let Some(managers) = managers
-            && let Err(err) = node_files::write_managers(&self.data, &managers)
-        {
-            log::warn!("cannot persist the managers' addresses: {}", error_chain::format(&err));
-        }
-        let write =
-            if keys_changed { node_files::write_gossip } else { node_files::write_gossip_unsynced };
-        let written = gossip.map(|state| write(&self.data, &state));
-        if let Some(Err(err)) = written {
-            log::warn!("cannot persist the gossip state: {}", error_chain::format(&err));
-        }
-        if let Some(Err(err)) =
-            virtual_ips.map(|it| node_files::write_virtual_ips(&self.data, &it, sync_virtual_ips))
-        {
-            log::warn!("cannot persist the virtual IPs: {}", error_chain::format(&err));
+        let pending = std::mem::take(&mut *lock(&self.pending));
+        for Pending { file, sync, write } in pending {
+            if let Err(err) = write(&self.data, sync) {
+                log::warn!("cannot persist {file}: {}", error_chain::format(&err));
+            }
         }
     }
 }

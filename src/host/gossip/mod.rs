@@ -250,6 +250,12 @@ impl Gossip {
         self.shutdown();
     }
 
+    /// Asks the thread to exit, and returns whether it has. Dropping `self` then does not wait.
+    pub(crate) fn poll_stop(&self) -> bool {
+        self.shared.stop();
+        self.thread.as_ref().is_none_or(|thread| thread.is_finished())
+    }
+
     fn shutdown(&mut self) {
         self.shared.stop();
         if let Some(thread) = self.thread.take() {

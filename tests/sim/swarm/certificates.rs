@@ -2,6 +2,7 @@
 
 use skep::base::time::{Span, Wall};
 use skep::logic::manager::Manager;
+use skep::logic::node::io::Input;
 use skep::logic::security::admission;
 use skep::logic::security::trust::TrustRecord;
 use skep::model::node::Role;
@@ -70,8 +71,7 @@ impl World {
     pub(super) fn request_renewal(&mut self, machine: usize) {
         let it = &self.machines[machine];
         let caller = (machine, it.incarnation);
-        let leader =
-            if it.daemon.leadership.is_some() { Some(machine) } else { self.any_leader(machine) };
+        let leader = if it.serves_sessions() { Some(machine) } else { self.any_leader(machine) };
         let Some(leader) = leader.filter(|leader| self.handshake(machine, *leader)) else { return };
         if let Some(delay) = self.transit_time(machine, leader) {
             self.schedule_on(leader, delay, MachineEvent::RenewalRequest(caller));
@@ -95,28 +95,15 @@ impl World {
         self.respond(leader, caller, MachineEvent::Renewed(Box::new(credentials)));
     }
 
-    /// Installs a renewed certificate. Another role starts or drops the manager. The leader keeps
-    /// the roots of its store.
+    /// Installs a renewed certificate.
     pub(super) fn complete_renewal(&mut self, machine: usize, credentials: Credentials) {
         let (role, issued, roots) =
             (credentials.role, credentials.certificate.issued, credentials.roots.len());
         trace!(self.now, "{machine} has a {role:?} certificate of {issued:?}, and {roots} roots");
         self.count("certificates renewed");
         let it = &mut self.machines[machine];
-        let stored = it.issuer().map(|(_, record)| digests(&record.trust().roots));
-        let roots = stored.unwrap_or_else(|| credentials.roots.clone());
-        it.credentials = Some(Credentials { roots, ..credentials });
-        match (role, it.manager.is_some()) {
-            (Role::Manager, false) => {
-                it.start_manager(&mut self.rng, self.now);
-                self.count("promotions");
-            }
-            (Role::Worker, true) => {
-                self.remove_manager(machine);
-                self.count("demotions");
-            }
-            (Role::Manager, true) | (Role::Worker, false) => {}
-        }
+        (it.credentials, it.is_manager) = (Some(credentials), role == Role::Manager);
+        self.feed(machine, Input::CertificateRenewed(role));
         self.reconnect(machine);
     }
 

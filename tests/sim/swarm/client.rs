@@ -8,6 +8,7 @@ use skep::base::time::Span;
 use skep::logic::manager::io::{Command, CommandError, Reply, View};
 use skep::logic::store::ApplyResult;
 
+use super::commands::Waiter;
 use super::reference::ReferenceState;
 use super::{Event, MachineEvent, World};
 use crate::faults::count;
@@ -28,6 +29,8 @@ pub(crate) struct PendingRequest {
     min_index: u64,
     /// Number of attempts.
     attempts: u32,
+    /// How often a leader may have received it. Managers repeat commands too.
+    submissions: u32,
 }
 
 #[derive(Debug)]
@@ -124,11 +127,11 @@ impl World {
                 self.responses.transfers.insert(request);
             }
             self.clients[client].current =
-                Some(PendingRequest { request, command, min_index, attempts: 0 });
+                Some(PendingRequest { request, command, min_index, attempts: 0, submissions: 0 });
         }
         self.schedule(REQUEST_TIMEOUT, Event::Client(client, timer_generation));
         let managers: Vec<usize> =
-            (0..self.machines.len()).filter(|n| self.machines[*n].manager.is_some()).collect();
+            (0..self.machines.len()).filter(|n| self.machines[*n].manager().is_some()).collect();
         let hint = self.clients[client].hint.take();
         let hinted = managers.iter().find(|n| Some(self.machines[**n].id) == hint).copied();
         if managers.is_empty() {
@@ -140,8 +143,15 @@ impl World {
         current.attempts += 1;
         let (request, command) = (current.request, Box::new(current.command.clone()));
         let incarnation = self.machines[to].incarnation;
-        let event = MachineEvent::Command(request, command, client);
+        let event = MachineEvent::Command(request, command, Waiter::Client(client));
         self.schedule(Span(200), Event::Machine(to, incarnation, event));
+    }
+
+    /// Records that a leader may receive a request. An earlier rejection of it is then not final.
+    pub(super) fn record_submission(&mut self, request: RequestId) {
+        let current = self.clients.iter_mut().filter_map(|client| client.current.as_mut());
+        current.filter(|it| it.request == request).for_each(|it| it.submissions += 1);
+        self.responses.rejected.remove(&request);
     }
 
     /// Checks a response when the manager sends it, not when the client receives it.
@@ -166,7 +176,9 @@ impl World {
                 // For a retried request, the other attempt may still be accepted: the client
                 // ignores the first response.
                 let mut current = self.clients.iter().filter_map(|client| client.current.as_ref());
-                if current.any(|it| it.request == request && it.attempts == 1) {
+                if current
+                    .any(|it| it.request == request && it.attempts == 1 && it.submissions == 1)
+                {
                     let index = self.reference.len();
                     self.responses.rejected.entry(request).or_insert(index);
                     self.check_rejected(&request);

@@ -148,7 +148,7 @@ impl World {
             Side::Worker => self.worker_receive(machine, number, message),
             Side::Leader => self.leader_receive(machine, id, message),
         }
-        self.run_event_loop(machine);
+        self.run_node(machine);
     }
 
     /// Checks both ends for a timeout and sends the worker's ping.

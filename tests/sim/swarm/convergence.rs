@@ -47,7 +47,7 @@ impl World {
     fn managers_agree(&self) -> bool {
         let mut leaders = self.machines.iter().filter(|it| it.is_leader());
         let (Some(leader), None) = (leaders.next(), leaders.next()) else { return false };
-        let Some(manager) = &leader.manager else { return false };
+        let Some(manager) = leader.manager() else { return false };
         let members = manager.raft().members();
         members.learners.is_empty()
             && self.machines.iter().all(|it| {
@@ -58,8 +58,8 @@ impl World {
                 let desired =
                     node.is_some_and(|node| node.spec.role == skep::model::node::Role::Manager);
                 desired == members.voters.contains(&it.id)
-                    && desired == it.manager.is_some()
-                    && it.manager.as_ref().is_none_or(same)
+                    && desired == it.manager().is_some()
+                    && it.manager().is_none_or(same)
                     && it.disk.is_idle()
             })
     }
@@ -241,7 +241,7 @@ impl World {
     }
 
     pub(super) fn invariant_managers_converge(&self) {
-        for manager in self.machines.iter().filter_map(|it| it.manager.as_ref()) {
+        for manager in self.machines.iter().filter_map(|it| it.manager()) {
             self.reference.invariant_final_state_matches(manager.store());
         }
         self.invariant_rejected_has_no_effect();
@@ -265,7 +265,7 @@ impl World {
             self.clients.iter().map(|it| it.current.is_some()).collect::<Vec<_>>()
         );
         for (n, it) in self.machines.iter().enumerate() {
-            let raft = it.manager.as_ref().map(skep::logic::manager::Manager::raft);
+            let raft = it.manager().map(skep::logic::manager::Manager::raft);
             text += &format!(
                 "{n} {} up {} leader {} term {:?} members {:?} index {:?} joined {} session {} \
                  truncated {} containers {}\n",
@@ -274,7 +274,7 @@ impl World {
                 it.is_leader(),
                 raft.map(skep::logic::raft::Raft::term),
                 raft.map(skep::logic::raft::Raft::members),
-                it.manager.as_ref().map(|manager| manager.store().index()),
+                it.manager().map(|manager| manager.store().index()),
                 it.has_joined(),
                 it.has_session(),
                 it.disk.is_truncated(),

@@ -26,7 +26,7 @@ impl World {
     /// Asks the local manager, or a random one, for the leader. Returns it if it responds.
     pub(super) fn find_leader(&mut self, machine: usize) -> Option<usize> {
         let managers: Vec<usize> =
-            (0..self.machines.len()).filter(|n| self.machines[*n].manager.is_some()).collect();
+            (0..self.machines.len()).filter(|n| self.machines[*n].manager().is_some()).collect();
         let any = self.pick(&managers)?;
         let asked = if self.machines[machine].leader.is_some() { machine } else { any };
         let leader = self.machines[asked].leader.filter(|_| self.responds(machine, asked))?;
@@ -39,7 +39,7 @@ impl World {
     }
 
     fn is_serving(&self, machine: usize, leader: usize) -> bool {
-        self.machines[leader].daemon.leadership.is_some() && self.responds(machine, leader)
+        self.machines[leader].serves_sessions() && self.responds(machine, leader)
     }
 
     /// The delay of one request or response. `None` if its connection breaks.

@@ -4,15 +4,16 @@ use skep::base::id::NodeId;
 use skep::base::time::{Span, Time, Wall};
 use skep::logic::dispatcher::io as dio;
 use skep::logic::manager::io as mio;
+use skep::logic::node::Node;
+use skep::logic::node::io::Input;
 use skep::logic::raft::io::Members;
 use skep::logic::worker_session as sio;
 use skep::model::cluster::BootstrapOptions;
 
-use super::autolock::Seal;
 use super::certificates::Credentials;
 use super::connections::Side;
-use super::event_loop::Waiter;
 use super::machine::random_bytes;
+use super::storage::Seal;
 use super::{Event, MachineEvent, STABLE_AFTER, World};
 use crate::faults::{ArmedCrash, Fault, count};
 use crate::trace::{self, trace};
@@ -34,7 +35,7 @@ impl World {
             }
             Event::Peer(machine, id, from, message) => {
                 let it = &self.machines[machine];
-                if it.id != id || it.manager.is_none() {
+                if it.id != id || it.manager().is_none() {
                     return;
                 }
                 if it.frozen_until > self.now {
@@ -94,7 +95,6 @@ impl World {
         match machine_event {
             MachineEvent::DiskDone => return self.on_disk_done(machine),
             MachineEvent::DiskRefused(ticket) => {
-                self.machines[machine].disk.resume();
                 let reason = "no space left on device".to_owned();
                 self.step_manager(machine, mio::Input::PersistFailed { ticket, reason });
                 return self.start_disk(machine);
@@ -106,17 +106,18 @@ impl World {
                 return self.finish_probe(machine, task, pid, probed);
             }
             MachineEvent::Worker(input) => return self.step_worker(machine, *input),
-            MachineEvent::Command(request, command, client) => {
-                if self.machines[machine].manager.is_some() {
-                    self.submit(machine, request, *command, Waiter::Client(client));
-                }
+            MachineEvent::Command(request, command, waiter) => {
+                self.receive_command(machine, request, *command, waiter)
+            }
+            MachineEvent::ForwardEnded(request, result) => {
+                self.end_forward(machine, request, result.map(|it| *it))
             }
             MachineEvent::Connect => self.connect(machine),
             MachineEvent::SessionFlushed(number) => {
-                self.step_session(machine, sio::Input::Closed(number))
+                self.feed(machine, Input::Session(sio::Input::Closed(number)))
             }
             MachineEvent::KernelResponded(node) => {
-                self.step_dispatcher(machine, dio::Input::ProbeAnswered(node))
+                self.feed(machine, Input::Dispatcher(dio::Input::ProbeAnswered(node)))
             }
             MachineEvent::Join => self.request_join(machine),
             MachineEvent::JoinRequest(request) => self.admit_join(machine, *request),
@@ -124,13 +125,13 @@ impl World {
             MachineEvent::JoinRefused => self.leave_and_rejoin(machine),
             MachineEvent::RenewalRequest(caller) => self.issue_renewal(machine, caller),
             MachineEvent::Renewed(credentials) => self.complete_renewal(machine, *credentials),
-            MachineEvent::Resealed => self.finish_reseal(machine),
+            MachineEvent::StorageJobDone => self.finish_storage_job(machine),
             MachineEvent::PersistClaims => self.persist_claims(machine),
             MachineEvent::Describe => self.send_description(machine),
             MachineEvent::LocalStateRequest(request) => self.report_local_state(machine, request),
             MachineEvent::NodeReturned(node) => self.receive_local_state(machine, node),
         }
-        self.run_event_loop(machine);
+        self.run_node(machine);
     }
 
     pub(super) fn start_machine(&mut self, machine: usize) {
@@ -139,10 +140,15 @@ impl World {
         if machine == 0 && self.machines[machine].replacement_count == 0 && no_cluster {
             self.init_cluster(machine);
         } else {
+            // A crash may have interrupted a demotion.
+            if !self.machines[machine].is_manager {
+                self.delete_log(machine);
+            }
             self.machines[machine].start(&mut self.rng, self.now);
-            self.check_committed(machine);
         }
-        self.run_event_loop(machine);
+        let ((), out) = self.call_node(machine, Node::start);
+        self.perform_all(machine, out);
+        self.run_node(machine);
         if self.machines[machine].is_up() {
             let wait = self.random_delay(50);
             self.schedule_on(machine, wait, MachineEvent::Connect);
@@ -157,20 +163,10 @@ impl World {
         let now = it.clock.now(self.now);
         it.credentials = Some(Credentials::for_first_manager(&root, now.wall));
         it.start(&mut self.rng, self.now);
-        it.daemon.initial_root = Some(root.to_vec());
-        it.daemon.autolock.set_initial_key(unlock_key);
-        let description = it.description();
-        let mut out = Vec::new();
-        if let Some(manager) = &mut it.manager {
-            let rebalance = self.scenario.rebalance;
-            manager.set_bootstrap_options(BootstrapOptions {
-                rebalance,
-                ..BootstrapOptions::default()
-            });
-            manager.step(now, mio::Input::Tick, &mut out);
-            manager.bootstrap(now, description, &mut out);
-        }
-        self.after_manager_step(machine, out);
+        it.process.initial_root = root;
+        let options =
+            BootstrapOptions { rebalance: self.scenario.rebalance, ..BootstrapOptions::default() };
+        it.node.as_mut().expect("the daemon runs").configure_cluster(options, unlock_key);
     }
 
     /// Crashes the host if this fail point is armed and due. Returns true if it crashed.
@@ -205,7 +201,7 @@ impl World {
         let may_tear = !self.writes_lost
             && self.manager_count() > 2
             && self.machines.iter().all(|it| {
-                let voters = it.manager.as_ref().map(|it| it.raft().members().voters.len());
+                let voters = it.manager().map(|it| it.raft().members().voters.len());
                 !it.disk.is_truncated() && voters.is_none_or(|voters| voters > 2)
             });
         let now = self.now;
@@ -304,7 +300,7 @@ impl World {
     fn notify_reachable_peers(&mut self) {
         for one in 0..self.machines.len() {
             for other in 0..self.machines.len() {
-                let is_running = self.machines[one].manager.is_some();
+                let is_running = self.machines[one].manager().is_some();
                 let is_running = is_running && self.machines[one].frozen_until <= self.now;
                 if one == other
                     || !is_running
@@ -359,7 +355,7 @@ impl World {
         managers().count() > 2
             && self.machines[machine].is_manager
             && managers().all(|it| {
-                let members = it.manager.as_ref().map(|it| it.raft().members());
+                let members = it.manager().map(|it| it.raft().members());
                 members.is_some_and(sees_all_voters) && !it.disk.is_truncated()
             })
     }

@@ -11,8 +11,17 @@ use crate::faults::{FailPoint, Fault};
 use crate::runner::{RunOptions, env_number, print_line, shrink_and_report, try_run};
 
 /// Fail points that the random plans do not use.
-const EXTRA_FAIL_POINTS: &[&str] =
-    &["send read", "send read reply", "removed", "probe", "cancel prepare"];
+const EXTRA_FAIL_POINTS: &[&str] = &[
+    "send read",
+    "send read reply",
+    "removed",
+    "probe",
+    "cancel prepare",
+    "forward",
+    "create log",
+    "delete log",
+    "reseal",
+];
 
 /// Has no "before" variant: the disk has already saved the snapshot, and "save snapshot" covers the
 /// time before.

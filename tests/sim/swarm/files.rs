@@ -88,7 +88,7 @@ impl World {
         node: NodeId,
         assignments: &Assignments,
     ) {
-        let Some(manager) = &self.machines[leader].manager else { return };
+        let Some(manager) = self.machines[leader].manager() else { return };
         let delivery = &assignments.delivery;
         for key in delivery.files.keys().chain(delivery.credentials.iter().flat_map(|it| it.keys()))
         {
@@ -99,7 +99,7 @@ impl World {
     }
 
     pub(super) fn invariant_a_node_holds_only_files_that_its_tasks_use(&self, machine: usize) {
-        let worker = self.machines[machine].worker.as_ref();
+        let worker = self.machines[machine].worker();
         let Some(worker) = worker.filter(|it| !it.cached_files().is_empty()) else { return };
         let tasks = worker.tasks();
         let used = tasks.iter().filter(|task| task.should_run()).flat_map(|task| file_keys(task));
@@ -118,7 +118,7 @@ impl World {
         let store = &self.reference.store;
         let autolock = stored_key(store).unwrap().is_some();
         let has_expected_files = |it: &Machine| {
-            let Some(cached) = it.worker.as_ref().map(|worker| worker.cached_files()) else {
+            let Some(cached) = it.worker().map(|worker| worker.cached_files()) else {
                 return false;
             };
             let desired =

@@ -2,14 +2,12 @@
 
 use skep::base::id::{NodeId, RequestId};
 use skep::base::time::Span;
-use skep::logic::manager::io::{CommandError, Reply};
+use skep::logic::node::io::Input;
 use skep::logic::security::admission::{self, Candidate};
-use skep::logic::worker_session::WorkerSession;
 use skep::model::node::{Availability, Role};
 use skep::model::protocol::peer::{ManagerAddress, Refusal};
 
 use super::certificates::Credentials;
-use super::event_loop::Waiter;
 use super::{MachineEvent, World};
 use crate::trace::trace;
 
@@ -25,14 +23,6 @@ pub(crate) struct JoinRequest {
     is_secret_valid: bool,
     /// Its role is the one that the token is meant for.
     candidate: Candidate,
-}
-
-/// A join whose command has been submitted.
-#[derive(Clone, Copy)]
-pub(super) struct PendingJoin {
-    caller: Caller,
-    node: NodeId,
-    role: Role,
 }
 
 pub(crate) struct JoinResponse {
@@ -77,30 +67,29 @@ impl World {
     /// Handles a join request on the leader.
     pub(super) fn admit_join(&mut self, leader: usize, request: JoinRequest) {
         let JoinRequest { caller, secret, is_secret_valid, candidate } = request;
-        let Some((manager, record)) = self.machines[leader].issuer() else { return };
+        let Some((_, record)) = self.machines[leader].issuer() else { return };
         let granted = admission::authenticate(record, secret).ok();
         let expected = is_secret_valid.then_some(candidate.role);
         assert_eq!(granted, expected, "invariant_only_a_valid_secret_grants_its_role");
-        let Some(role) = granted else { return self.count("joins with a wrong secret") };
-        let join = PendingJoin { caller, node: candidate.node, role };
-        let (request, command) =
-            admission::admit(manager, candidate).expect("all hosts run one release");
-        self.submit(leader, request, command, Waiter::Join(join));
+        if granted.is_none() {
+            return self.count("joins with a wrong secret");
+        }
+        self.machines[leader].process.joins.insert(candidate.node, caller);
+        self.feed(leader, Input::Join(Box::new(candidate), Availability::Active));
     }
 
     /// Responds to a join whose command has ended.
     pub(super) fn confirm_join(
         &mut self,
         leader: usize,
-        join: PendingJoin,
-        request: RequestId,
-        result: &Result<Reply, CommandError>,
+        node: NodeId,
+        role: Result<Role, Refusal>,
     ) {
-        let PendingJoin { caller, node, role } = join;
         let it = &self.machines[leader];
-        let (Some(manager), Some(record)) = (&it.manager, &it.daemon.trust) else { return };
-        let update = match admission::confirm(manager.store(), node, Availability::Active, result) {
-            Ok(update) => update,
+        let (caller, request) = (it.process.joins[&node], it.process.join_requests[&node]);
+        let (Some(manager), Some(record)) = (it.manager(), it.trust()) else { return };
+        let role = match role {
+            Ok(role) => role,
             Err(Refusal::Removed) => {
                 return self.respond(leader, caller, MachineEvent::JoinRefused);
             }
@@ -108,13 +97,10 @@ impl World {
         };
         let response = JoinResponse {
             credentials: Credentials::issue(record, manager, role, it.clock.now(self.now).wall),
-            managers: it.daemon.session.managers().to_vec(),
+            managers: it.node().session().managers().to_vec(),
             gossip_keys: record.trust().gossip_keys.clone(),
         };
         self.invariant_a_retried_join_adds_one_node(leader, node, request);
-        if let Some(command) = update {
-            self.propose(leader, command, Waiter::Nobody);
-        }
         if self.faults_enabled && self.extra_rng.one_in(5) {
             return self.count("join responses lost");
         }
@@ -159,12 +145,10 @@ impl World {
             return;
         }
         trace!(self.now, "{machine} has joined as {}", it.id);
-        it.daemon.session = WorkerSession::new(it.id, response.managers.clone());
         (it.stored_managers, it.gossip_keys) = (response.managers, response.gossip_keys);
         it.credentials = Some(response.credentials);
-        if it.is_manager {
-            it.start_manager(&mut self.rng, self.now);
-        }
+        let worker = it.node.take().expect("the daemon runs").into_worker();
+        it.start_node(worker, &mut self.rng, self.now);
         self.count("joins");
         self.connect(machine);
     }

@@ -1,7 +1,7 @@
 //! The RPC with which a leader reads the tasks of a node that may be ahead of its store.
 
 use skep::logic::manager::io as mio;
-use skep::logic::restore::{LocalState, ReturningNode};
+use skep::logic::restore::ReturningNode;
 
 use super::joins::Caller;
 use super::{MachineEvent, World};
@@ -18,7 +18,7 @@ impl World {
     /// Sends the request. If it is lost, the node's next request for a session repeats it.
     pub(super) fn fetch_local_state(&mut self, leader: usize, node: Box<ReturningNode>) {
         let it = &self.machines[leader];
-        let epoch = it.manager.as_ref().expect("a leader has a manager").raft().epoch();
+        let epoch = it.manager().expect("a leader has a manager").raft().epoch();
         let caller = (leader, it.incarnation);
         let target = self.machine_index(node.id).filter(|it| self.machines[*it].is_up());
         let Some(target) = target else { return };
@@ -30,16 +30,14 @@ impl World {
 
     pub(super) fn report_local_state(&mut self, machine: usize, request: LocalStateRequest) {
         let LocalStateRequest { caller, epoch, mut node } = request;
-        let it = &self.machines[machine];
-        let worker = it.worker.as_ref().filter(|it| LocalState::is_disclosed(it.fence(), epoch));
-        let Some(worker) = worker else { return };
-        node.state = Some(LocalState::new(worker, it.daemon.session.managers()));
+        let Ok(state) = self.machines[machine].node().local_state(epoch) else { return };
+        node.state = Some(state);
         self.respond(machine, caller, MachineEvent::NodeReturned(node));
     }
 
     pub(super) fn receive_local_state(&mut self, leader: usize, node: Box<ReturningNode>) {
         trace!(self.now, "{leader} has the local state of {} at {:?}", node.id, node.fence);
         self.count("local states fetched");
-        self.machines[leader].daemon.manager_inputs.push_back(mio::Input::NodeReturned(node));
+        self.step_manager(leader, mio::Input::NodeReturned(node));
     }
 }

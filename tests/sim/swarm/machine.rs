@@ -10,19 +10,21 @@ use skep::base::time::{Span, Time};
 use skep::logic::manager::Manager;
 use skep::logic::manager::io as mio;
 use skep::logic::mesh::MeshRecords;
+use skep::logic::node::{self, Node};
 use skep::logic::raft::io::{Entry, Timing, Write};
 use skep::logic::security::trust::TrustRecord;
 use skep::logic::worker::Worker;
 use skep::logic::worker::io as wio;
+use skep::logic::worker::queue::WorkerQueue;
 use skep::model::node::{NodeDescription, Platform};
 use skep::model::protocol::peer::ManagerAddress;
 use skep::model::protocol::route::RouteTable;
 use skep::model::volume_copy;
 
-use super::autolock::Seal;
 use super::certificates::{Credentials, digests};
-use super::event_loop::Daemon;
+use super::process::Process;
 use super::runtime::SimRuntime;
+use super::storage::Seal;
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::faults::ArmedCrash;
@@ -36,9 +38,9 @@ pub(super) struct Machine {
     pub can_manage: bool,
     /// The certificate has the manager role, or the host will join with a manager token.
     pub is_manager: bool,
-    pub manager: Option<Manager>,
-    pub worker: Option<Worker>,
-    pub daemon: Daemon,
+    /// `None` while the daemon is down, and during a call of the node.
+    pub node: Option<Box<Node>>,
+    pub process: Process,
     pub disk: Disk,
     pub runtime: SimRuntime,
     pub clock: Clock,
@@ -81,11 +83,10 @@ impl Machine {
         let id = NodeId::new(index as u128 + 1);
         Self {
             id,
-            daemon: Daemon::new(id, Vec::new()),
+            process: Process::default(),
             can_manage: is_manager,
             is_manager,
-            manager: None,
-            worker: None,
+            node: None,
             disk: Disk::new(fsync),
             runtime: SimRuntime::default(),
             clock: Clock::new(rng, Time(0)),
@@ -139,11 +140,9 @@ impl Machine {
     pub(crate) fn start(&mut self, rng: &mut Rng, now: Time) {
         self.powered_on = true;
         let clock_now = self.clock.now(now);
-        self.daemon = Daemon::new(self.id, self.stored_managers.clone());
+        self.process = Process::default();
+        (self.process.is_running, self.process.initial_root) = (true, random_bytes(rng));
         self.runtime.volumes.load_claims();
-        if self.is_manager && self.has_joined() {
-            self.start_manager(rng, now);
-        }
         let config = wio::Config {
             node: self.id,
             description: self.description(),
@@ -157,13 +156,22 @@ impl Machine {
                 .filter(|_| rng.one_in(2))
                 .or_else(|| Some(MeshRecords::default())),
         };
-        self.worker = Some(Worker::new(config, clock_now));
-        self.daemon.worker_inputs.push_back(wio::Input::Tick);
-        self.update_deadline(now);
+        let mut worker = WorkerQueue::new(Worker::new(config, clock_now), false);
+        worker.push(wio::Input::Tick);
+        self.start_node(worker, rng, now);
     }
 
-    /// Starts the manager from its persisted state.
-    pub(crate) fn start_manager(&mut self, rng: &mut Rng, now: Time) {
+    /// Starts the node with the role in its certificate.
+    pub(crate) fn start_node(&mut self, worker: WorkerQueue, rng: &mut Rng, now: Time) {
+        let manager = (self.is_manager && self.has_joined()).then(|| self.open_manager(rng, now));
+        let (node, managers, seed) = (self.id, self.stored_managers.clone(), random_bytes(rng));
+        self.node =
+            Some(Box::new(Node::new(node::Config { node, worker, manager, managers, seed })));
+        self.process.inputs.push_back(node::io::Input::LocalAddress(self.address()));
+    }
+
+    /// Recovers the manager from its log.
+    pub(crate) fn open_manager(&mut self, rng: &mut Rng, now: Time) -> Manager {
         let config = mio::Config {
             node: self.id,
             cluster: ClusterId::new(1),
@@ -177,30 +185,40 @@ impl Machine {
         let recovered = self.disk.recover();
         self.log = recovered.entries.iter().map(|e| (e.index, e.clone())).collect();
         self.seen_commit = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-        let manager = Manager::new(config, recovered, self.clock.now(now));
-        self.manager = Some(manager.expect("the Raft log is readable"));
-        self.is_manager = true;
+        Manager::new(config, recovered, self.clock.now(now)).expect("the Raft log is readable")
     }
 
-    /// Stops the manager and erases its state after a demotion.
-    pub(crate) fn drop_manager(&mut self, fsync: Span) {
-        (self.manager, self.leader) = (None, None);
-        self.is_manager = false;
-        self.disk.wipe(fsync);
-        self.seal = Seal::default();
-        self.daemon.clear_manager_state();
+    pub(crate) fn node(&self) -> &Node {
+        self.node.as_ref().expect("the daemon runs")
+    }
+
+    pub(crate) fn manager(&self) -> Option<&Manager> {
+        self.node.as_ref()?.manager()
+    }
+
+    pub(crate) fn worker(&self) -> Option<&Worker> {
+        self.node.as_deref().map(Node::worker)
+    }
+
+    pub(crate) fn trust(&self) -> Option<&TrustRecord> {
+        self.node.as_ref()?.trust()
+    }
+
+    /// Whether this host is a leader that has applied its first entry.
+    pub(crate) fn serves_sessions(&self) -> bool {
+        self.node.as_deref().is_some_and(Node::is_leader)
     }
 
     /// Kills the daemon. Containers keep running.
     pub(crate) fn stop(&mut self) {
         self.cached_mesh =
-            self.worker.as_ref().map(|worker| worker.mesh_records().clone()).unwrap_or_default();
-        (self.manager, self.worker) = (None, None);
+            self.worker().map(|worker| worker.mesh_records().clone()).unwrap_or_default();
+        self.node = None;
         (self.wake_at, self.armed_crash, self.leader) = (None, None, None);
         self.incarnation += 1;
         self.frozen_until = Time(0);
         self.synced_since = None;
-        self.daemon = Daemon::new(self.id, Vec::new());
+        self.process = Process::default();
         self.runtime.probing.clear();
     }
 
@@ -217,11 +235,11 @@ impl Machine {
     }
 
     pub(crate) const fn is_up(&self) -> bool {
-        self.worker.is_some()
+        self.process.is_running
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        self.manager.is_some() && self.leader == Some(self.id)
+        self.manager().is_some() && self.leader == Some(self.id)
     }
 
     pub(crate) const fn has_joined(&self) -> bool {
@@ -229,14 +247,13 @@ impl Machine {
     }
 
     /// Whether the worker is connected to a leader, which may be the local manager.
-    pub(crate) const fn has_session(&self) -> bool {
-        self.daemon.connection.is_some() || self.daemon.leadership.is_some()
+    pub(crate) fn has_session(&self) -> bool {
+        self.process.connection.is_some() || self.serves_sessions()
     }
 
     /// The manager and its trust, if this host is a leader that can issue certificates.
     pub(crate) fn issuer(&self) -> Option<(&Manager, &TrustRecord)> {
-        self.daemon.leadership.as_ref()?;
-        self.manager.as_ref().zip(self.daemon.trust.as_ref())
+        self.manager().zip(self.trust()).filter(|_| self.serves_sessions())
     }
 
     pub(crate) fn set_roots(&mut self, roots: &[Vec<u8>]) {
@@ -246,10 +263,7 @@ impl Machine {
     }
 
     pub(crate) fn update_deadline(&mut self, now: Time) {
-        let manager = self.manager.as_ref().and_then(Manager::deadline);
-        let worker = self.worker.as_ref().and_then(Worker::deadline);
-        let daemon = self.daemon.deadline(self.clock.mono(now));
-        let first = [manager, worker, daemon].into_iter().flatten().min();
+        let first = self.node.as_ref().and_then(|node| node.deadline(self.clock.mono(now)));
         self.wake_at =
             first.map(|local| self.clock.true_time_at(local).max(now).max(self.frozen_until));
     }

@@ -2,15 +2,14 @@
 
 pub(crate) mod accidents;
 mod actions;
-mod autolock;
 mod certificates;
 mod client;
+mod commands;
 mod connections;
 mod convergence;
 mod data_history;
 mod data_user;
 mod discovery;
-mod event_loop;
 mod events;
 pub(crate) mod fail_points;
 mod files;
@@ -19,6 +18,7 @@ mod local_state;
 mod machine;
 mod moves;
 mod outputs;
+mod process;
 mod quorum_loss;
 mod rebalance;
 mod reference;
@@ -27,6 +27,7 @@ mod running;
 mod runtime;
 mod sessions;
 mod stale_store;
+mod storage;
 mod transfers;
 mod volume_disk;
 mod volume_host;
@@ -38,6 +39,7 @@ use skep::base::id::{NodeId, RequestId, TaskId};
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};
 use skep::logic::manager::io as mio;
+use skep::logic::node::io::{CommandResult, Input};
 use skep::logic::raft::io::{Message, Ticket, Write};
 use skep::logic::restore::ReturningNode;
 use skep::logic::worker::io as wio;
@@ -116,7 +118,8 @@ pub(super) enum MachineEvent {
     Worker(Box<wio::Input>),
     /// A health probe of the container with this pid finishes.
     Probe(TaskId, u32, wio::ProbeResult),
-    Command(RequestId, Box<mio::Command>, usize),
+    Command(RequestId, Box<mio::Command>, commands::Waiter),
+    ForwardEnded(RequestId, Option<Box<CommandResult>>),
     /// Try to open a session.
     Connect,
     /// The last message of a gracefully closed session has been sent.
@@ -130,7 +133,7 @@ pub(super) enum MachineEvent {
     JoinRefused,
     RenewalRequest(Caller),
     Renewed(Box<Credentials>),
-    Resealed,
+    StorageJobDone,
     PersistClaims,
     /// The host's volumes may have changed.
     Describe,
@@ -189,7 +192,6 @@ pub(crate) struct World {
     last_connection: u64,
     /// Number of client requests.
     requests: u128,
-    daemon_requests: u128,
     /// A disk lost acknowledged writes.
     writes_lost: bool,
     leaders: BTreeMap<u64, NodeId>,
@@ -343,7 +345,6 @@ impl World {
             last_partition_id: 0,
             connections: BTreeMap::new(),
             last_connection: 0,
-            daemon_requests: 0,
             requests: 0,
             writes_lost: false,
             leaders: BTreeMap::new(),
@@ -398,6 +399,7 @@ impl World {
                 && world.certificates_match_roles()
                 && world.rotations_are_complete()
                 && world.managers_are_sealed()
+                && world.workers_have_no_log()
         });
         assert!(self.is_converged(), "liveness_every_slot_runs: {}", self.describe());
         assert!(
@@ -407,6 +409,7 @@ impl World {
         );
         assert!(self.rotations_are_complete(), "liveness_rotations_complete: {}", self.describe());
         assert!(self.managers_are_sealed(), "liveness_managers_are_sealed: {}", self.describe());
+        assert!(self.workers_have_no_log(), "liveness_workers_have_no_log: {}", self.describe());
         self.invariant_managers_converge();
         self.invariant_all_follow_the_new_epoch();
         self.run_until(self.now + MESH_SYNC_TIMEOUT, Self::route_tables_match);
@@ -449,7 +452,8 @@ impl World {
                     self.handle_event(event);
                 }
             } else if let Some((_, machine)) = wake {
-                self.tick(machine);
+                self.feed(machine, Input::Tick);
+                self.run_node(machine);
             }
             events += 1;
             assert!(events < EVENTS_MAX, "liveness_no_livelock: {}", self.describe());
@@ -457,49 +461,10 @@ impl World {
         self.now = self.now.max(end);
     }
 
-    fn apply_manager_input(&mut self, machine: usize, input: mio::Input) {
-        let mut out = Vec::new();
-        let it = &mut self.machines[machine];
-        let now = it.clock.now(self.now);
-        if let Some(manager) = &mut it.manager {
-            manager.step(now, input, &mut out);
-        }
-        self.after_manager_step(machine, out);
-    }
-
-    /// Checks a manager's newly committed entries, then executes its outputs.
-    fn after_manager_step(&mut self, machine: usize, out: Vec<mio::Output>) {
-        for output in &out {
-            if let mio::Output::Persist { write, .. } = output {
-                self.machines[machine].mirror_write(write);
-                self.record_proposed(machine, write);
-            }
-        }
-        self.check_committed(machine);
-        self.manager_outputs(machine, out);
-    }
-
-    fn apply_worker_input(&mut self, machine: usize, input: wio::Input) {
-        self.record_sync(machine, &input);
-        let mut out = Vec::new();
-        let it = &mut self.machines[machine];
-        let now = it.clock.now(self.now);
-        if let Some(worker) = &mut it.worker {
-            let before = worker.fence();
-            worker.step(now, input, &mut out);
-            // A sole manager is never stale, even if a full disk made it lose a term.
-            let is_monotonic = worker.fence() >= before
-                || self.machines.iter().filter(|it| it.can_manage).count() == 1;
-            assert!(is_monotonic, "invariant_fences_only_grow: {machine} {before:?}");
-        }
-        self.invariant_a_node_holds_only_files_that_its_tasks_use(machine);
-        self.worker_outputs(machine, out);
-    }
-
     /// Adds this manager's committed entries to the reference history and checks that both agree.
     fn check_committed(&mut self, machine: usize) {
         let Self { machines, reference, now, quorum_loss, .. } = self;
-        let Some(manager) = &machines[machine].manager else { return };
+        let Some(manager) = machines[machine].manager() else { return };
         let (seen, index) = (machines[machine].seen_commit, manager.store().index());
         if index <= seen {
             return;

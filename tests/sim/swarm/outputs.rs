@@ -1,9 +1,11 @@
-//! Executes the outputs of managers and workers, with a fail point before and after each.
+//! Executes the outputs of nodes, with a fail point before and after those that have one.
 
 use skep::base::id::NodeId;
 use skep::logic::manager::io as mio;
+use skep::logic::node::io::{Output, SecurityOutput, StorageJob};
 use skep::logic::raft::io::{Body, Entry, Message, Write};
 use skep::logic::worker::io::{self as wio, Action};
+use skep::logic::worker::queue;
 use skep::logic::worker_session::LeaderMessage;
 
 use super::connections::Message as SessionMessage;
@@ -14,6 +16,18 @@ use crate::trace::trace;
 
 /// Maximum size of a message between managers, including its header.
 const MESSAGE_BYTES_MAX: usize = (1 << 20) + (16 << 10);
+
+const fn fail_point(output: &Output) -> &'static str {
+    match output {
+        Output::Manager(output) => manager_fail_point(output),
+        Output::Worker(queue::Output::Worker(output)) => worker_fail_point(output),
+        Output::Storage(StorageJob::CreateLog) => "create log",
+        Output::Storage(StorageJob::DeleteLog) => "delete log",
+        Output::Storage(StorageJob::Reseal { .. }) => "reseal",
+        Output::Forward { .. } => "forward",
+        _ => "other",
+    }
+}
 
 const fn manager_fail_point(output: &mio::Output) -> &'static str {
     match output {
@@ -58,21 +72,79 @@ pub(super) const fn action_fail_point(action: &Action) -> &'static str {
 }
 
 impl World {
-    pub(super) fn manager_outputs(&mut self, machine: usize, out: Vec<mio::Output>) {
+    /// Checks the manager's newly committed entries, then executes the outputs.
+    pub(super) fn perform_all(&mut self, machine: usize, out: Vec<Output>) {
+        for output in &out {
+            if let Output::Manager(mio::Output::Persist { write, .. }) = output {
+                self.machines[machine].mirror_write(write);
+                self.record_proposed(machine, write);
+            }
+        }
+        self.check_committed(machine);
         let incarnation = self.machines[machine].incarnation;
         for output in out {
-            let point = manager_fail_point(&output);
+            let point = fail_point(&output);
             if self.crash_at_fail_point(machine, point, false)
                 || self.machines[machine].incarnation != incarnation
             {
                 return;
             }
-            self.manager_output(machine, output);
+            self.perform(machine, output);
             if self.crash_at_fail_point(machine, point, true)
                 || self.machines[machine].incarnation != incarnation
             {
                 return;
             }
+        }
+    }
+
+    fn perform(&mut self, machine: usize, output: Output) {
+        let it = &mut self.machines[machine];
+        match output {
+            Output::Manager(output) => self.manager_output(machine, output),
+            Output::Worker(queue::Output::Worker(output)) => self.worker_output(machine, output),
+            Output::Worker(queue::Output::Recover(_)) => unreachable!("every task has a record"),
+            Output::Dispatcher(output) => self.dispatcher_output(machine, output),
+            Output::ResumeLog => it.disk.resume(),
+            Output::Storage(job) => self.start_storage_job(machine, job),
+            Output::Forward { leader, request, command } => {
+                self.forward(machine, leader, request, command)
+            }
+            Output::JoinEnded(node, role) => self.confirm_join(machine, node, role),
+            Output::RoleChanged => {
+                trace!(self.now, "{machine} runs a manager: {}", it.manager().is_some());
+                it.leader = None;
+                it.process.waiting.clear();
+            }
+            Output::Leading(is_leader) => self.set_leading(machine, is_leader),
+            Output::CloseSession => self.close_session(machine),
+            Output::EndSession(reason) => self.end_session(machine, reason),
+            Output::Describe(description) => {
+                self.send_to_leader(machine, SessionMessage::Describe(description))
+            }
+            Output::ManagersChanged { persist: true } => {
+                it.stored_managers = it.node().session().managers().to_vec()
+            }
+            Output::Security(SecurityOutput::Roots(roots)) => it.set_roots(&roots),
+            Output::Security(SecurityOutput::GossipKeys(keys)) => it.gossip_keys = keys,
+            Output::Security(SecurityOutput::RenewCertificate) => self.request_renewal(machine),
+            Output::StartMoveOperation(_) | Output::CancelMoveOperation(_) => {}
+            Output::Stopped => {
+                let downtime = it.process.downtime.expect("the daemon is stopping");
+                self.crash(machine, false, downtime);
+            }
+            // `connect` checks for acceptance, and a removed node never runs again.
+            Output::SessionAccepted
+            | Output::Security(SecurityOutput::Revoke(_) | SecurityOutput::Revoked(_)) => {}
+            // Simulated nodes can always find each other.
+            Output::ManagersChanged { .. }
+            | Output::LeaderChanged(_)
+            | Output::StoreChanged
+            | Output::Retired => {}
+            // These are only for users.
+            Output::ClusterEvents(_)
+            | Output::Worker(queue::Output::Events(_))
+            | Output::SessionRefusal(_) => {}
         }
     }
 
@@ -112,28 +184,27 @@ impl World {
             mio::Output::Reply { request, reply } => self.route_reply(machine, request, reply),
             mio::Output::Assign { node, assignments } => {
                 self.invariant_a_node_receives_only_what_its_tasks_use(machine, node, &assignments);
-                if assignments.complete && !self.is_superseded(machine) {
-                    self.record_merged(node);
-                }
-                let it = &mut self.machines[machine];
-                if node == it.id {
-                    it.daemon.worker_inputs.push_back(wio::Input::Assignments(assignments));
-                } else {
-                    self.send_to_node(machine, node, SessionMessage::Assignments(assignments));
-                }
+                self.record_assigned(machine, node, &assignments);
+                self.send_to_node(machine, node, SessionMessage::Assignments(assignments));
             }
             mio::Output::Mesh { node, update } => {
-                let it = &mut self.machines[machine];
-                if node == it.id {
-                    it.daemon.worker_inputs.push_back(wio::Input::Mesh(update));
-                } else {
-                    self.send_to_node(
-                        machine,
-                        node,
-                        SessionMessage::Leader(LeaderMessage::Mesh(update)),
-                    );
-                }
+                self.send_to_node(
+                    machine,
+                    node,
+                    SessionMessage::Leader(LeaderMessage::Mesh(update)),
+                );
             }
+        }
+    }
+
+    pub(super) fn record_assigned(
+        &mut self,
+        leader: usize,
+        node: NodeId,
+        assignments: &mio::Assignments,
+    ) {
+        if assignments.complete && !self.is_superseded(leader) {
+            self.record_merged(node);
         }
     }
 
@@ -143,14 +214,14 @@ impl World {
         let id = it.id;
         it.leader = leader;
         // Until its term is durable, a sole voter's leadership is only local.
-        let durable = it.manager.as_ref().is_some_and(|it| it.raft().durable_term() == term);
+        let durable = it.manager().is_some_and(|it| it.raft().durable_term() == term);
         if leader == Some(id) && durable {
-            let last = it.manager.as_ref().map_or(0, |manager| manager.raft().last_index());
+            let last = it.manager().map_or(0, |manager| manager.raft().last_index());
             let other = *self.leaders_for(machine).entry(term).or_insert(id);
             assert_eq!(other, id, "invariant_one_leader_per_term: {term}");
             self.reference_for(machine).invariant_leader_completeness(term, last);
             self.count("elections");
-        } else if leader.is_some() && leader != it.daemon.session.leader() {
+        } else if leader.is_some() && leader != it.node().session().leader() {
             self.reconnect(machine);
         }
     }
@@ -222,24 +293,6 @@ impl World {
         }
     }
 
-    pub(super) fn worker_outputs(&mut self, machine: usize, out: Vec<wio::Output>) {
-        let incarnation = self.machines[machine].incarnation;
-        for output in out {
-            let point = worker_fail_point(&output);
-            if self.crash_at_fail_point(machine, point, false)
-                || self.machines[machine].incarnation != incarnation
-            {
-                return;
-            }
-            self.worker_output(machine, output);
-            if self.crash_at_fail_point(machine, point, true)
-                || self.machines[machine].incarnation != incarnation
-            {
-                return;
-            }
-        }
-    }
-
     fn worker_output(&mut self, machine: usize, output: wio::Output) {
         let incarnation = self.machines[machine].incarnation;
         match output {
@@ -282,7 +335,9 @@ impl World {
                     Event::Machine(machine, incarnation, MachineEvent::Worker(input)),
                 );
             }
-            wio::Output::Report(report) => self.send_report(machine, report),
+            wio::Output::Report(report) => {
+                self.send_to_leader(machine, SessionMessage::Report(report))
+            }
             wio::Output::Lease { until } => self.renew_lease(machine, until),
             wio::Output::Seal(contents) => self.machines[machine].runtime.sealed = contents,
             wio::Output::Claims(claims) => self.set_claims(machine, claims),

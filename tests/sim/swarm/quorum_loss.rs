@@ -12,6 +12,7 @@ use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};
 use skep::logic::codec;
 use skep::logic::manager::Manager;
+use skep::logic::node::Node;
 use skep::logic::raft::io::Payload;
 use skep::model::node::Availability;
 use skep::model::service::OnDisconnect;
@@ -142,7 +143,7 @@ impl World {
         let all: BTreeSet<NodeId> = managers().map(|it| it.id).collect();
         all.len() > 2
             && managers().all(|it| {
-                let members = it.manager.as_ref().map(|it| it.raft().members());
+                let members = it.manager().map(|it| it.raft().members());
                 let same = members.is_some_and(|it| it.voters == all && it.learners.is_empty());
                 same && it.has_joined() && !it.disk.is_truncated()
             })
@@ -196,10 +197,10 @@ impl World {
 
     /// Forces a new cluster on the survivor, retrying until it succeeds.
     fn force_new_cluster(&mut self, survivor: usize, attempts: u64) {
-        let it = &mut self.machines[survivor];
+        let it = &self.machines[survivor];
         let is_running = it.frozen_until <= self.now;
         let retry = Event::QuorumLoss(Step::Force(survivor, attempts + 1));
-        let Some(manager) = it.manager.as_mut().filter(|_| is_running) else {
+        let Some(manager) = it.manager().filter(|_| is_running) else {
             return self.schedule(RETRY_INTERVAL, retry);
         };
         let epoch = |manager: &Manager| manager.store().cluster().map_or(0, |it| it.epoch);
@@ -211,24 +212,22 @@ impl World {
         {
             return self.schedule(RETRY_INTERVAL, retry);
         }
-        let mut out = Vec::new();
-        let (term, now) = (manager.raft().term(), it.clock.now(self.now));
-        let last = manager.raft().last_index();
-        manager.force_new_cluster(now, &mut out);
-        if manager.raft().members().is_sole_voter(it.id) {
+        let (term, last) = (manager.raft().term(), manager.raft().last_index());
+        let (forced, out) = self.call_node(survivor, Node::force_new_cluster);
+        if forced.is_some() {
             trace!(self.now, "{survivor} is forcing a new cluster");
-            self.quorum_loss.forced_incarnation = Some(it.incarnation);
+            self.quorum_loss.forced_incarnation = Some(self.machines[survivor].incarnation);
             self.adopt_survivor_history(survivor, term, last);
             self.quorum_loss.survivor_containers = self.expected_containers(survivor);
         } else if attempts > FORCE_ATTEMPTS_MAX && self.quorum_loss.forced_incarnation.is_none() {
             trace!(self.now, "{survivor} cannot force a new cluster: repairing the others");
             count(&mut self.counts, "quorums repaired", 1);
             self.quorum_loss = QuorumLoss::default();
-            self.after_manager_step(survivor, out);
-            return self.run_event_loop(survivor);
+            self.perform_all(survivor, out);
+            return self.run_node(survivor);
         }
-        self.after_manager_step(survivor, out);
-        self.run_event_loop(survivor);
+        self.perform_all(survivor, out);
+        self.run_node(survivor);
         self.schedule(RETRY_INTERVAL, retry);
     }
 
@@ -256,7 +255,7 @@ impl World {
         let has_state = |n: &usize| {
             let it = &self.machines[*n];
             let has_members = |manager: &Manager| !manager.raft().members().is_empty();
-            it.is_manager && it.manager.as_ref().map_or(!it.disk.is_new(), has_members)
+            it.is_manager && it.manager().map_or(!it.disk.is_new(), has_members)
         };
         self.quorum_loss.superseded =
             (0..self.machines.len()).filter(|n| *n != survivor).filter(has_state).collect();
@@ -338,7 +337,7 @@ impl World {
         let epoch = self.reference.store.cluster().map_or(0, |it| it.epoch);
         for (n, it) in self.machines.iter().enumerate() {
             // Epoch 0 means that the worker has not received anything yet.
-            let worker_epoch = it.worker.as_ref().map(|worker| worker.fence().epoch);
+            let worker_epoch = it.worker().map(|worker| worker.fence().epoch);
             let is_current =
                 worker_epoch.is_some_and(|worker_epoch| worker_epoch == 0 || worker_epoch == epoch);
             assert!(is_current, "invariant_all_follow_the_new_epoch: {n} {worker_epoch:?} {epoch}");

@@ -1,18 +1,15 @@
-//! Drives the production `Rotation` of the root CA and the gossip key, and checks its invariants.
+//! Starts rotations of the root CA, and checks their invariants and those of the gossip key.
 
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Wall};
-use skep::logic::dispatcher::io as dio;
 use skep::logic::manager::io::Command;
-use skep::logic::security::rotation::{Context, Output};
-use skep::logic::security::trust::{self, StoredTrust, TrustRecord};
+use skep::logic::security::trust::{StoredTrust, TrustRecord};
 use skep::logic::store::Store;
 use skep::model::security::cluster_trust::ClusterTrust;
 use skep::model::security::validity::CERTIFICATE_LIFETIME;
 
 use super::World;
-use super::certificates::{digest, digests};
-use super::event_loop::Waiter;
+use super::certificates::digest;
 use super::machine::{Machine, random_bytes};
 use crate::clock::WALL_START;
 use crate::trace::trace;
@@ -22,12 +19,15 @@ const BUILD_TIME: Wall = Wall(WALL_START - Span::from_secs(3_600).0);
 
 /// Reads the store's trust, unless it has the same version as `loaded`.
 fn read_trust(store: &Store, loaded: Option<&TrustRecord>) -> Option<TrustRecord> {
-    let stored = StoredTrust::read(store, loaded).expect("the stored trust decodes")?;
-    let root = digest(&stored.trust.roots[0]);
-    Some(TrustRecord::new(stored, root, BUILD_TIME, BUILD_TIME))
+    StoredTrust::read(store, loaded).expect("the stored trust decodes").map(parse_trust)
 }
 
-fn new_trust(root: Vec<u8>, rng: &mut Rng) -> ClusterTrust {
+pub(super) fn parse_trust(stored: StoredTrust) -> TrustRecord {
+    let root = digest(&stored.trust.roots[0]);
+    TrustRecord::new(stored, root, BUILD_TIME, BUILD_TIME)
+}
+
+pub(super) fn new_trust(root: Vec<u8>, rng: &mut Rng) -> ClusterTrust {
     ClusterTrust {
         roots: vec![root],
         key: Vec::new(),
@@ -44,56 +44,6 @@ fn new_trust(root: Vec<u8>, rng: &mut Rng) -> ClusterTrust {
 impl World {
     pub(super) fn committed_trust(&self) -> Option<ClusterTrust> {
         self.reference.trust.as_ref().map(|record| record.trust().clone())
-    }
-
-    /// Loads a new version of the trust from a manager's store.
-    pub(super) fn reload_trust(&mut self, machine: usize) {
-        let it = &mut self.machines[machine];
-        let (Some(manager), Some(credentials)) = (&it.manager, &it.credentials) else { return };
-        let is_leader = it.daemon.leadership.is_some();
-        let Some(record) = read_trust(manager.store(), it.daemon.trust.as_ref()) else { return };
-        // The store of a manager that is catching up predates its certificate.
-        let roots = &record.trust().roots;
-        if !is_leader && !digests(roots).contains(&credentials.certificate.root) {
-            return;
-        }
-        if is_leader {
-            it.set_roots(roots);
-        }
-        it.gossip_keys.clone_from(&record.trust().gossip_keys);
-        it.daemon.trust = Some(record);
-        self.step_dispatcher(machine, dio::Input::TrustChanged);
-    }
-
-    /// Steps the host's `Rotation`, if it is the leader.
-    pub(super) fn step_rotation(&mut self, leader: usize) {
-        let Some(mut leadership) = self.machines[leader].daemon.leadership.take() else { return };
-        let it = &self.machines[leader];
-        let cx = Context {
-            local: (it.id, it.credentials.as_ref().expect("a leader has joined").certificate),
-            store: it.manager.as_ref().expect("a leader has a manager").store(),
-            trust: it.daemon.trust.as_ref(),
-            dispatcher: &leadership.dispatcher,
-            nodes_with_key: &|key| self.nodes_with_key(leader, key),
-            new_key: &|| Ok(random_bytes(&mut Rng::new(self.now.0))),
-        };
-        let mut out = Vec::new();
-        leadership.rotation.step(it.clock.now(self.now), cx, &mut out);
-        self.machines[leader].daemon.leadership = Some(leadership);
-        for output in out {
-            match output {
-                Output::CreateTrust => {
-                    // A crash has lost the root of the first certificate if there is none.
-                    let (daemon, rng) = (&mut self.machines[leader].daemon, &mut self.extra_rng);
-                    let root =
-                        daemon.initial_root.get_or_insert_with(|| random_bytes(rng).to_vec());
-                    let command = trust::create(&new_trust(root.clone(), rng)).unwrap();
-                    self.propose(leader, command, Waiter::Rotation);
-                }
-                Output::Propose(command) => self.propose(leader, command, Waiter::Rotation),
-                Output::RenewCertificate => self.request_renewal(leader),
-            }
-        }
     }
 
     /// Rotates the CA, transfers the leadership, or sets a clock up to a day ahead. Together these
@@ -119,11 +69,10 @@ impl World {
             return None;
         }
         let all = 0..self.machines.len();
-        let managers: Vec<usize> =
-            all.filter(|n| self.machines[*n].daemon.trust.is_some()).collect();
+        let managers: Vec<usize> = all.filter(|n| self.machines[*n].trust().is_some()).collect();
         let machine = self.pick(&managers)?;
         let it = &self.machines[machine];
-        let (record, store) = (it.daemon.trust.as_ref()?, it.manager.as_ref()?.store());
+        let (record, store) = (it.trust()?, it.manager()?.store());
         let (mut next, root) = (record.trust().clone(), random_bytes(&mut self.extra_rng).to_vec());
         let now = record.base_time(it.clock.now(self.now).wall, store);
         next.start_rotation(root, Vec::new(), now).then(|| record.replace_with(&next).unwrap())

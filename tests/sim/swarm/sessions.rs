@@ -1,17 +1,16 @@
-//! Routes messages and outputs between the connections and the production `Dispatcher` and
-//! `WorkerSession`.
+//! Opens and closes sessions, and passes messages between their connections and the nodes.
 
 use skep::base::id::NodeId;
 use skep::base::time::Span;
 use skep::logic::dispatcher::io::{self as dio, SessionId, SessionRequest};
 use skep::logic::manager::io as mio;
+use skep::logic::node::io::Input;
 use skep::logic::worker::io as wio;
 use skep::logic::worker_session::{self as sio, LeaderMessage};
 use skep::model::node::NodeState;
 use skep::model::protocol::peer::CloseReason;
 
 use super::connections::{Message, Side};
-use super::event_loop::Waiter;
 use super::{MachineEvent, World};
 use crate::trace::trace;
 
@@ -19,7 +18,7 @@ use crate::trace::trace;
 const CONNECT_INTERVAL: Span = Span::from_millis(300);
 
 /// Delay before the first attempt after a session has ended.
-pub(super) const RECONNECT_DELAY: Span = Span::from_millis(50);
+const RECONNECT_DELAY: Span = Span::from_millis(50);
 
 impl World {
     /// Tries to open a session with the leader, if the node needs one.
@@ -34,14 +33,15 @@ impl World {
             return self.schedule_on(machine, CONNECT_INTERVAL, MachineEvent::Connect);
         };
         let number = self.open_connection(machine, leader);
-        self.step_session(machine, sio::Input::Opened { number, leader: self.machines[leader].id });
+        let opened = sio::Input::Opened { number, leader: self.machines[leader].id };
+        self.step_node(machine, Input::Session(opened));
         let it = &mut self.machines[machine];
-        if !it.daemon.session.is_current(number) {
+        if !it.node().session().is_current(number) {
             return self.close_end(number, Side::Worker, CloseReason::Silent);
         }
         trace!(self.now, "{machine} has session {number} with {leader}");
-        it.daemon.connection = Some(number);
-        it.daemon.sent_description = Some(it.description());
+        it.process.connection = Some(number);
+        it.process.sent_description = Some(it.description());
         let request = SessionRequest {
             id: SessionId { node: it.id, number },
             role,
@@ -50,16 +50,16 @@ impl World {
             advertise: it.address().to_string(),
             description: it.description(),
             feature_level: it.feature_level,
-            fence: it.worker.as_ref().expect("the daemon runs").fence(),
-            restarted: !std::mem::replace(&mut it.daemon.has_registered, true),
+            fence: it.worker().expect("the daemon runs").fence(),
+            restarted: !std::mem::replace(&mut it.process.has_registered, true),
         };
         self.send_on(number, Side::Worker, Message::Register(Box::new(request)));
     }
 
     /// Ends the node's session, so that it opens a new one.
     pub(super) fn reconnect(&mut self, machine: usize) {
-        if let Some(number) = self.machines[machine].daemon.connection {
-            self.step_session(machine, sio::Input::Closed(number));
+        if let Some(number) = self.machines[machine].process.connection {
+            self.feed(machine, Input::Session(sio::Input::Closed(number)));
         }
     }
 
@@ -75,7 +75,7 @@ impl World {
                 unreachable!()
             }
         };
-        self.step_session(machine, input);
+        self.feed(machine, Input::Session(input));
     }
 
     pub(super) fn leader_receive(&mut self, leader: usize, id: SessionId, message: Message) {
@@ -91,93 +91,53 @@ impl World {
             Message::Close(reason) => dio::Input::Closed(id, reason),
             Message::Assignments(_) | Message::Leader(_) | Message::Refused => unreachable!(),
         };
-        self.step_dispatcher(leader, input);
+        self.feed(leader, Input::Dispatcher(input));
     }
 
     /// Sends a message over the node's accepted session, if it has one.
     pub(super) fn send_to_node(&mut self, leader: usize, node: NodeId, message: Message) {
-        let leadership = self.machines[leader].daemon.leadership.as_ref();
-        if let Some(number) = leadership.and_then(|it| it.connections.get(&node)) {
+        if let Some(number) = self.machines[leader].process.sessions.get(&node) {
             self.send_on(*number, Side::Leader, message);
         }
     }
 
-    /// Sends a worker's report to the leader, which may be the local manager.
-    pub(super) fn send_report(&mut self, machine: usize, report: mio::Report) {
-        trace!(self.now, "{machine} reports {}", format_report(&report));
+    pub(super) fn send_to_leader(&mut self, machine: usize, message: Message) {
+        if let Some(number) = self.machines[machine].process.connection {
+            self.send_on(number, Side::Worker, message);
+        }
+    }
+
+    pub(super) fn close_session(&mut self, machine: usize) {
+        let Some(number) = self.machines[machine].process.connection.take() else { return };
+        trace!(self.now, "{machine} loses session {number}");
+        self.close_end(number, Side::Worker, CloseReason::Silent);
+        self.schedule_on(machine, RECONNECT_DELAY, MachineEvent::Connect);
+    }
+
+    pub(super) fn end_session(&mut self, machine: usize, reason: CloseReason) {
+        let Some(number) = self.machines[machine].process.connection.take() else { return };
+        self.close_end(number, Side::Worker, reason);
+        self.schedule_on(machine, Span(100), MachineEvent::SessionFlushed(number));
+        self.count("sessions closed gracefully");
+    }
+
+    pub(super) fn set_leading(&mut self, machine: usize, is_leader: bool) {
         let it = &mut self.machines[machine];
-        if it.daemon.leadership.is_some() {
-            it.daemon.manager_inputs.push_back(mio::Input::Report { node: it.id, report });
-        } else if let Some(number) = it.daemon.connection {
-            self.send_on(number, Side::Worker, Message::Report(report));
+        it.process.sessions.clear();
+        if is_leader {
+            (it.process.ready, it.process.has_registered) = (vec![it.id], true);
+            it.process.sent_description = Some(it.description());
+        } else {
+            self.close_ends_of(machine, Side::Leader, false);
+            self.schedule_on(machine, RECONNECT_DELAY, MachineEvent::Connect);
         }
     }
 
-    pub(super) fn step_session(&mut self, machine: usize, input: sio::Input) {
-        let it = &mut self.machines[machine];
-        let Some(worker) = &it.worker else { return };
-        let mut out = Vec::new();
-        it.daemon.session.step(it.clock.mono(self.now), input, worker, &mut out);
-        self.session_outputs(machine, out);
-    }
-
-    pub(super) fn session_outputs(&mut self, machine: usize, out: Vec<sio::Output>) {
-        for output in out {
-            let it = &mut self.machines[machine];
-            match output {
-                sio::Output::Worker(input) => it.daemon.worker_inputs.push_back(input),
-                sio::Output::Close => {
-                    let Some(number) = it.daemon.connection.take() else { continue };
-                    trace!(self.now, "{machine} loses session {number}");
-                    self.close_end(number, Side::Worker, CloseReason::Silent);
-                    self.schedule_on(machine, RECONNECT_DELAY, MachineEvent::Connect);
-                }
-                sio::Output::CloseGracefully(reason) => {
-                    let Some(number) = it.daemon.connection.take() else { continue };
-                    self.close_end(number, Side::Worker, reason);
-                    self.schedule_on(machine, Span(100), MachineEvent::SessionFlushed(number));
-                    self.count("sessions closed gracefully");
-                }
-                sio::Output::ManagersChanged { persist } => {
-                    if persist {
-                        it.stored_managers = it.daemon.session.managers().to_vec();
-                    }
-                    self.step_dispatcher(machine, dio::Input::ManagersChanged);
-                }
-                sio::Output::Roots(roots) => it.set_roots(&roots),
-                // A manager takes the keys from its store.
-                sio::Output::GossipKeys(keys) if it.manager.is_none() => it.gossip_keys = keys,
-                sio::Output::RenewCertificate => self.request_renewal(machine),
-                // `connect` checks for acceptance, and a removed node never runs again.
-                sio::Output::Accept | sio::Output::Revoke(_) | sio::Output::GossipKeys(_) => {}
-            }
-        }
-    }
-
-    /// Steps the host's `Dispatcher`, if it is the leader.
-    pub(super) fn step_dispatcher(&mut self, leader: usize, input: dio::Input) {
-        let Some(mut leadership) = self.machines[leader].daemon.leadership.take() else { return };
-        let it = &self.machines[leader];
-        let cx = dio::Context {
-            manager: it.manager.as_ref().expect("a leader has a manager"),
-            trust: it.daemon.trust.as_ref(),
-            managers: it.daemon.session.managers(),
-            gossip_heartbeats: &|| self.gossip_heartbeats(leader),
-        };
-        let mut out = Vec::new();
-        leadership.dispatcher.step(it.clock.mono(self.now), input, cx, &mut out);
-        self.machines[leader].daemon.leadership = Some(leadership);
-        for output in out {
-            self.dispatcher_output(leader, output);
-        }
-    }
-
-    fn dispatcher_output(&mut self, leader: usize, output: dio::Output) {
-        let daemon = &mut self.machines[leader].daemon;
-        let leadership = daemon.leadership.as_mut().expect("a dispatcher exists only on a leader");
+    pub(super) fn dispatcher_output(&mut self, leader: usize, output: dio::Output) {
+        let sessions = &mut self.machines[leader].process.sessions;
         match output {
             dio::Output::Accept(id) => {
-                if let Some(previous) = leadership.connections.insert(id.node, id.number) {
+                if let Some(previous) = sessions.insert(id.node, id.number) {
                     self.close_end(previous, Side::Leader, CloseReason::Silent);
                 }
                 self.record_node_state(leader, id.node, NodeState::Ready);
@@ -198,22 +158,15 @@ impl World {
                 );
             }
             dio::Output::Close(node) => {
-                if let Some(number) = leadership.connections.remove(&node) {
+                if let Some(number) = sessions.remove(&node) {
                     self.close_end(number, Side::Leader, CloseReason::Silent);
                 }
             }
-            dio::Output::Manager(input) => {
-                if let mio::Input::Health { node, state } = input {
-                    self.record_node_state(leader, node, state);
-                }
-                self.machines[leader].daemon.manager_inputs.push_back(input);
-            }
-            dio::Output::Worker(input) => daemon.worker_inputs.push_back(input),
-            dio::Output::UpdateAddress(id, command) => {
-                self.propose(leader, command, Waiter::Address(id))
-            }
             dio::Output::Probe(node, _) => self.probe_kernel(leader, node),
-            dio::Output::NodeRemoved => leadership.rotation.node_removed(),
+            dio::Output::Manager(_)
+            | dio::Output::Worker(_)
+            | dio::Output::UpdateAddress(..)
+            | dio::Output::NodeRemoved => unreachable!("the node keeps these"),
             dio::Output::FetchLocalState(node) => self.fetch_local_state(leader, node),
             // Simulated nodes can always find the managers, and those of a backup never return.
             dio::Output::Announce(_) | dio::Output::RetireManager(_) => {}
@@ -221,12 +174,11 @@ impl World {
     }
 
     /// Records a leader's verdict on a node, for the invariants that tolerate unstable nodes.
-    fn record_node_state(&mut self, leader: usize, node: NodeId, state: NodeState) {
+    pub(super) fn record_node_state(&mut self, leader: usize, node: NodeId, state: NodeState) {
         trace!(self.now, "{leader} marks {node} as {state:?}");
-        if let Some(leadership) = &mut self.machines[leader].daemon.leadership {
-            leadership.ready.retain(|other| *other != node);
-            leadership.ready.extend((state == NodeState::Ready).then_some(node));
-        }
+        let ready = &mut self.machines[leader].process.ready;
+        ready.retain(|other| *other != node);
+        ready.extend((state == NodeState::Ready).then_some(node));
         if let Some(machine) = self.machine_index(node) {
             self.machines[machine].last_not_ready = Some(self.now);
         }
@@ -257,7 +209,7 @@ fn format_assignments(assignments: &mio::Assignments) -> String {
     )
 }
 
-fn format_report(report: &mio::Report) -> String {
+pub(super) fn format_report(report: &mio::Report) -> String {
     let statuses: Vec<String> =
         report.statuses.iter().map(|(id, status)| format!("{id}:{:?}", status.state)).collect();
     let adopted: Vec<String> = report

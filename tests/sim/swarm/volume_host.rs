@@ -1,11 +1,10 @@
 //! Connects a host's [volumes](super::volume_disk) to its worker, its containers and its leader.
 
 use skep::base::id::TaskId;
-use skep::logic::manager::io as mio;
+use skep::logic::node::io::Input;
 use skep::logic::worker::io::Outcome;
 use skep::model::volume_copy::{self, Claims};
 
-use super::connections::{Message, Side};
 use super::volume_disk::{DataWrite, Transfer};
 use super::volumes::{definition_of, volume_of};
 use super::{MachineEvent, World};
@@ -65,16 +64,11 @@ impl World {
     /// Sends the node's description to its leader, if it has changed.
     pub(super) fn send_description(&mut self, machine: usize) {
         let it = &mut self.machines[machine];
-        let (node, description) = (it.id, it.description());
-        if it.daemon.sent_description.replace(description.clone()).as_ref() == Some(&description) {
+        let description = it.description();
+        if it.process.sent_description.replace(description.clone()).as_ref() == Some(&description) {
             return;
         }
         trace!(self.now, "{machine} reports {:?}", it.runtime.volumes.report());
-        if it.daemon.leadership.is_some() {
-            let input = mio::Input::DescriptionChanged { node, description };
-            it.daemon.manager_inputs.push_back(input);
-        } else if let Some(number) = it.daemon.connection {
-            self.send_on(number, Side::Worker, Message::Describe(Box::new(description)));
-        }
+        self.feed(machine, Input::DescriptionChanged);
     }
 }

@@ -123,10 +123,6 @@ impl ActionRunner {
         Ok(())
     }
 
-    pub(crate) const fn description(&self) -> &NodeDescription {
-        &self.description
-    }
-
     /// Executes one action and writes the task record concurrently. `Clean` and `Persist` fail if
     /// the write fails, because the task's address is reported free afterwards.
     pub(crate) fn perform(&self, task: TaskId, work: Work) -> ActionResult {

@@ -9,10 +9,10 @@ use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::error::{RequestError, Responder, reply};
-use crate::daemon::requests::COMMAND_TIMEOUT_SECS;
 use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
 use crate::host::peers::{AuthorizedCall, ConnectionError, RESPONSE_TIMEOUT};
 use crate::logic::manager::io::{Command, Reply};
+use crate::logic::node::COMMAND_TIMEOUT_SECS;
 use crate::logic::volume_usage;
 use crate::model::protocol::peer::{Call, Message, Refusal};
 

@@ -13,8 +13,8 @@ use smol::lock::Semaphore;
 use super::calls::{BLOBS_SERVED_MAX, IMAGE_REQUESTS_MAX, Offers};
 use super::{RpcEvent, Shared};
 use crate::daemon::images::Fetcher;
-use crate::daemon::requests::COMMAND_TIMEOUT_SECS;
 use crate::logic::manager::io::{Command, Reply, View};
+use crate::logic::node::COMMAND_TIMEOUT_SECS;
 
 /// What the image calls share.
 #[derive(Debug)]

@@ -3,7 +3,6 @@
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
-use crate::daemon::error::RequestError;
 use crate::logic::dispatcher::is_sole_manager;
 use crate::logic::manager::Manager;
 use crate::model::address::host_of;
@@ -13,8 +12,17 @@ use crate::model::protocol::peer::ManagerAddress;
 /// A manager counts as missing after this long without a gossip heartbeat.
 const MISSING_AFTER: Span = Span::from_secs(3);
 
+/// Why a node may not leave without `--force`.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LeaveRefusal {
+    LastManager,
+    /// Holds Docker's warning if the cluster would lose its quorum.
+    Manager(String),
+}
+
 /// Names the missing managers and the remedy. Follows Docker's "no leader" message.
-pub(super) fn advice(
+#[must_use]
+pub fn advice(
     now: Time,
     local: NodeId,
     manager: &Manager,
@@ -53,11 +61,11 @@ fn format_advice(missing: &[String]) -> String {
 /// Returns the reason why this manager may not leave without `--force`. As in Docker, a manager
 /// never may. The message depends on whether the remaining reachable managers would have quorum.
 /// A follower passes the node states that the leader sent it.
-pub(crate) fn leave_refusal(
+pub(super) fn leave_refusal(
     local: NodeId,
     manager: &Manager,
     leader_states: &BTreeMap<NodeId, NodeState>,
-) -> Option<RequestError> {
+) -> Option<LeaveRefusal> {
     let raft = manager.raft();
     let is_worker = manager.store().node(local).is_some_and(|node| node.spec.role == Role::Worker);
     if is_worker && !raft.is_participant(local) {
@@ -65,11 +73,11 @@ pub(crate) fn leave_refusal(
         return None;
     }
     if is_sole_manager(manager) {
-        return Some(RequestError::LastManager);
+        return Some(LeaveRefusal::LastManager);
     }
     if raft.leader().is_none() {
         let warning = "Doing so may lose the consensus of your cluster. ";
-        return Some(RequestError::Manager(warning.to_owned()));
+        return Some(LeaveRefusal::Manager(warning.to_owned()));
     }
     let states = if manager.is_leader() {
         &manager.node_states().into_iter().collect()
@@ -79,7 +87,7 @@ pub(crate) fn leave_refusal(
     let voters = &raft.members().voters;
     let is_reachable = |id: &&NodeId| **id == local || states.get(*id) == Some(&NodeState::Ready);
     let reachable = voters.iter().filter(is_reachable).count();
-    Some(RequestError::Manager(loss_of_quorum(reachable, voters.len())))
+    Some(LeaveRefusal::Manager(loss_of_quorum(reachable, voters.len())))
 }
 
 /// Returns Docker's warning if leaving would lose quorum, otherwise an empty string. A manager that

@@ -1,0 +1,166 @@
+//! Tracks pending manager commands from users, other managers, joining nodes and the node itself.
+//!
+//! A user's command that this manager cannot execute is forwarded to the leader under the same
+//! request id, and is retried while there is no leader. A leader change therefore causes a delay
+//! and not an error.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::Context;
+use super::io::{CommandResult, Output};
+use crate::base::collections::BTreeMap;
+use crate::base::id::{NodeId, RequestId};
+use crate::base::time::{Span, Time};
+use crate::logic::dispatcher::io::SessionId;
+use crate::logic::manager::io::{Command, CommandError, Input, Reply};
+use crate::logic::manager::{self, Manager};
+use crate::logic::volume_moves::io::Ticket;
+use crate::model::node::{Availability, Role};
+
+/// The message for a request that finds a queue full.
+pub const BUSY: &str = "the daemon is busy: too many pending requests, try again";
+
+/// How long a caller waits for the result of a command.
+pub const COMMAND_TIMEOUT_SECS: u64 = 30;
+
+/// How long a command is retried without a leader. Longer than an election takes.
+pub const LEADERLESS_TIMEOUT: Span = Span::from_secs(6);
+
+/// Maximum number of pending commands. Further ones from users and managers are refused as busy.
+const PENDING_MAX: usize = 1_024;
+
+const RETRY_DELAY: Span = Span::from_millis(200);
+
+/// How long a command is retried in total.
+const RETRY_TIMEOUT: Span = Span::from_secs(COMMAND_TIMEOUT_SECS - 2);
+
+/// Why the node itself has proposed a command. It selects the component that gets the result.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose {
+    Join(NodeId, Role, Availability),
+    NodeAddress(SessionId),
+    /// The creation of the cluster's CA, or a step of a rotation.
+    Rotation,
+    /// The write of a new cluster's unlock key.
+    Autolock,
+    Move(Ticket),
+    /// A failure is only logged.
+    BestEffort,
+}
+
+/// The recipient of a command's result.
+#[derive(Debug)]
+pub(super) enum Waiter {
+    /// A user of this node.
+    User {
+        command: Box<Command>,
+        since: Time,
+    },
+    /// Another manager that forwarded a user's command.
+    Manager,
+    Node(Purpose),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    pending: BTreeMap<RequestId, Waiter>,
+    /// In the order of their times.
+    retries: VecDeque<(Time, RequestId)>,
+}
+
+impl Proposals {
+    /// Returns the manager's input, unless the command is refused. A repeated request id replaces
+    /// the earlier waiter, whose connection has broken.
+    pub(super) fn add(
+        &mut self,
+        request: RequestId,
+        command: Command,
+        waiter: Waiter,
+        out: &mut Vec<Output>,
+    ) -> Option<Input> {
+        if self.pending.len() >= PENDING_MAX && !matches!(waiter, Waiter::Node(_)) {
+            out.push(respond(request, Err(CommandError::Busy(BUSY.to_owned()))));
+            return None;
+        }
+        self.pending.insert(request, waiter);
+        Some(Input::Command { request, command })
+    }
+
+    /// Handles a command's result. Returns it if the node itself proposed the command.
+    pub(super) fn complete(
+        &mut self,
+        request: RequestId,
+        mut result: CommandResult,
+        manager: &Manager,
+        cx: &mut Context<'_>,
+    ) -> Option<(Purpose, CommandResult)> {
+        if result.as_ref().is_err_and(|error| self.forward_or_retry(request, error, manager, cx)) {
+            return None;
+        }
+        if let Waiter::Node(purpose) = self.pending.remove(&request)? {
+            return Some((purpose, result));
+        }
+        // A follower does not track node liveness, so it fills in the states from the leader.
+        if let Ok(Reply::View(view)) = &mut result
+            && !manager.is_leader()
+        {
+            Arc::make_mut(view).set_node_states(cx.worker.session.node_states());
+        }
+        cx.out.push(respond(request, result));
+        None
+    }
+
+    /// When [`Self::retry`] is next due.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.retries.front().map(|(at, _)| *at)
+    }
+
+    /// Resubmits the commands whose retry is due.
+    pub(super) fn retry(&mut self, now: Time, inputs: &mut VecDeque<Input>) {
+        while let Some((_, request)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
+            if let Some(Waiter::User { command, .. }) = self.pending.get(&request) {
+                inputs.push_back(Input::Command { request, command: command.as_ref().clone() });
+            }
+        }
+    }
+
+    /// Forwards a user's command to the leader or schedules a retry. False if `error` is final.
+    fn forward_or_retry(
+        &mut self,
+        request: RequestId,
+        error: &CommandError,
+        manager: &Manager,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let Some(Waiter::User { command, since }) = self.pending.get(&request) else {
+            return false;
+        };
+        let leader = match error {
+            // Reads are never forwarded; they are retried locally.
+            CommandError::NotLeader { .. } if matches!(**command, Command::Read) => None,
+            CommandError::NotLeader { leader } => leader.filter(|it| *it != cx.node),
+            CommandError::Unavailable => None,
+            _ => return false,
+        };
+        let has_leader = leader.or(manager.raft().leader()).is_some();
+        if cx.now.mono >= *since + if has_leader { RETRY_TIMEOUT } else { LEADERLESS_TIMEOUT } {
+            return false;
+        }
+        match leader {
+            Some(leader) => {
+                cx.out.push(Output::Forward { leader, request, command: (**command).clone() })
+            }
+            None => self.retries.push_back((cx.now.mono + RETRY_DELAY, request)),
+        }
+        true
+    }
+}
+
+pub(super) fn refuse_non_manager(request: RequestId) -> Output {
+    respond(request, Err(CommandError::Precondition("this node is not a manager".to_owned())))
+}
+
+const fn respond(request: RequestId, reply: CommandResult) -> Output {
+    Output::Manager(manager::io::Output::Reply { request, reply })
+}

@@ -1,0 +1,148 @@
+//! Serves the requests of API threads from the node's state, or turns them into its inputs.
+
+use std::net::SocketAddr;
+
+use super::{EventLoop, Exit};
+use crate::base::collections::BTreeMap;
+use crate::daemon::error::{RequestError, Responder, reply};
+use crate::daemon::manager::init::PendingInit;
+use crate::daemon::requests::{InitRequest, Request};
+use crate::daemon::security::{authority, autolock};
+use crate::daemon::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus};
+use crate::daemon::storage::identity;
+use crate::host::net::address;
+use crate::logic::manager::Manager;
+use crate::logic::manager::io::{Command, Reply};
+use crate::logic::mesh::{MeshRecord, NodeAccess};
+use crate::logic::node::Node;
+use crate::logic::node::io::Input;
+use crate::logic::node::quorum::LeaveRefusal;
+use crate::logic::worker_session::ShutdownReason;
+use crate::model::address::{RPC_PORT, port_of};
+
+impl EventLoop {
+    pub(super) fn handle_request(&mut self, request: Request) {
+        let (worker, trust) = (self.node.worker(), self.node.trust());
+        let store = self.node.manager().map(Manager::store).ok_or(RequestError::NotManager);
+        match request {
+            Request::Command { command, reply_tx } => self.submit(Ok(Some(command)), reply_tx),
+            Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(worker.tasks())),
+            Request::Containers { reply_tx } => reply(&reply_tx, Ok(worker.containers())),
+            Request::Status { reply_tx } => {
+                let states = self.node.session().node_states();
+                let manager = self.node.manager().map(|it| ManagerStatus::new(it, states));
+                reply(&reply_tx, Ok(NodeStatus::new(worker, manager)));
+            }
+            Request::ProxyStatus { reply_tx } => reply(&reply_tx, Ok(ProxyStatus::new(worker))),
+            Request::ProbeTargets { reply_tx } => reply(&reply_tx, Ok(self.probe_targets())),
+            Request::MoveProgress { reply_tx } => {
+                reply(&reply_tx, Ok(self.node.moves().progress()))
+            }
+            Request::Init { request, reply_tx } => match self.force_new_cluster(&request) {
+                Ok(epoch) => self.init = Some(PendingInit { reply_tx, epoch }),
+                Err(error) => reply(&reply_tx, Err(error)),
+            },
+            Request::Join { .. } | Request::Restore { .. } => {
+                request.fail(RequestError::AlreadySwarm)
+            }
+            Request::Store { reply_tx } => reply(&reply_tx, store.cloned()),
+            Request::Tokens { reply_tx } => {
+                reply(&reply_tx, store.and_then(|_| authority::tokens(trust)))
+            }
+            Request::ChangeTrust { change, reply_tx } => {
+                let command = store.and_then(|store| self.ca.change(change, trust, store));
+                self.submit(command.map(Some), reply_tx);
+            }
+            Request::UnlockKey { reply_tx } => {
+                reply(&reply_tx, store.and_then(autolock::unlock_key))
+            }
+            Request::ChangeLock { change, reply_tx } => {
+                self.submit(store.and_then(|store| autolock::change(change, store)), reply_tx);
+            }
+            Request::Unlock { reply_tx, .. } => {
+                reply(&reply_tx, store.and(Err(RequestError::NotLocked)))
+            }
+            Request::Leave { force, reply_tx } => {
+                let error = match self.node.leave_refusal().filter(|_| !force) {
+                    Some(LeaveRefusal::LastManager) => RequestError::LastManager,
+                    Some(LeaveRefusal::Manager(warning)) => RequestError::Manager(warning),
+                    None if self.stopping.is_some() => RequestError::Stopping,
+                    None => {
+                        let exit = Exit::Leave { reply_tx, then_stop: false };
+                        return self.start_shutdown(ShutdownReason::Leave, exit);
+                    }
+                };
+                reply(&reply_tx, Err(error));
+            }
+            Request::HostShutdown { .. } if self.stopping.is_some() => {
+                request.fail(RequestError::Stopping)
+            }
+            Request::HostShutdown { reply_tx } => {
+                log::info!("the host is shutting down; notifying the swarm");
+                self.start_shutdown(ShutdownReason::HostShutdown, Exit::HostShutdown(reply_tx));
+            }
+        }
+    }
+
+    /// Submits a user's command. `Ok(None)` means that there is nothing to change.
+    pub(super) fn submit(
+        &mut self,
+        command: Result<Option<Command>, RequestError>,
+        reply_tx: Responder<Reply>,
+    ) {
+        match self.node.manager().ok_or(RequestError::NotManager).and(command) {
+            Ok(Some(command)) => {
+                let request = self.callers.add_user(reply_tx);
+                self.step(Input::Command(request, command));
+            }
+            Ok(None) => reply(&reply_tx, Ok(Reply::Done)),
+            Err(error) => reply(&reply_tx, Err(error)),
+        }
+    }
+
+    /// Handles `init` on a node that is already in a swarm. Returns the epoch to wait for.
+    fn force_new_cluster(&mut self, request: &InitRequest) -> Result<u64, RequestError> {
+        if !request.force_new_cluster || self.init.is_some() {
+            return Err(RequestError::AlreadySwarm);
+        }
+        let advertise = Some(&request.advertise).filter(|it| !it.is_empty());
+        let chosen = advertise.map(|it| address::choose(it, &self.identity.listen));
+        let chosen = chosen.transpose().map_err(RequestError::Invalid)?;
+        self.node.manager().ok_or(RequestError::NotManager)?;
+        let incomplete = "this manager does not have the cluster state: it has not finished \
+                          replicating, or is no longer a member (use another manager)";
+        let epoch = self.call(Node::force_new_cluster);
+        let epoch = epoch.ok_or_else(|| RequestError::Host(incomplete.to_owned()))?;
+        log::warn!("this node is now the swarm's only manager (epoch {epoch})");
+        if let Some((address, _listen)) = chosen.filter(|it| it.0 != self.identity.advertise) {
+            self.identity.external_address = identity::is_external_address(&address);
+            self.identity.advertise = address;
+            self.host.state_writer.queue_identity(self.identity.clone());
+            self.refresh_address();
+        }
+        Ok(epoch)
+    }
+
+    /// The other nodes, at the addresses that the leader announced. Without mesh records, as after
+    /// a reboot without a quorum, the managers are still known.
+    fn probe_targets(&self) -> ProbeTargets {
+        let mut peers = BTreeMap::new();
+        for record in self.node.worker().mesh_records().nodes() {
+            // The address of an outbound-only worker is its router's.
+            if let MeshRecord::Node { node, address, access } = record
+                && !matches!(access, NodeAccess::OutboundOnly(_))
+            {
+                let port = self.address_of(*node).map_or(RPC_PORT, |it| port_of(&it));
+                peers.insert(*node, SocketAddr::new(*address, port));
+            }
+        }
+        for manager in self.node.session().managers() {
+            if let Ok(address) = manager.address.parse() {
+                peers.insert(manager.node, address);
+            }
+        }
+        peers.remove(&self.identity.node);
+        let rpc_port = self.discovery.local_address().map_or(0, |address| address.port());
+        ProbeTargets { rpc_port, peers, gossip_keys: self.discovery.keys() }
+    }
+}
