@@ -27,3 +27,38 @@ pub(crate) fn render(command: &str, info: &CommandInfoWithArgs) -> String {
     describe("--help, help", "display usage information");
     format!("Usage: {command}{usage}\n\n{}\n\nOptions:{options}\n", info.description)
 }
+
+#[cfg(test)]
+mod tests {
+    use argh::ArgsInfo;
+
+    /// Serve.
+    #[derive(ArgsInfo)]
+    #[allow(dead_code, reason = "only the flag table is used")]
+    struct Flags {
+        /// the socket
+        #[argh(option, short = 'H')]
+        host: String,
+        /// a label
+        #[argh(option)]
+        label: Vec<String>,
+        /// for tests
+        #[argh(switch, hidden_help)]
+        fail: bool,
+    }
+
+    #[test]
+    fn help_lists_the_visible_flags() {
+        expect_test::expect![[r"
+            Usage: serve -H <host> [--label <label...>]
+
+            Serve.
+
+            Options:
+              -H, --host        the socket
+              --label           a label
+              --help, help      display usage information
+        "]]
+        .assert_eq(&super::render("serve", &Flags::get_args_info()));
+    }
+}
