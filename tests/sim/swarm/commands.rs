@@ -73,9 +73,10 @@ impl World {
         let is_pending = process.forwarded.remove(&request);
         let waiter = process.waiting.get(&request).copied().filter(|_| is_pending);
         let Some(waiter @ Waiter::Client(client)) = waiter else { return };
-        process.waiting.insert(request, Waiter::Relay(client));
-        // The command may still be on its way when the node repeats it.
-        if result.is_none() {
+        if result.is_some() {
+            process.waiting.insert(request, Waiter::Relay(client));
+        } else {
+            // The command may still be on its way when the node repeats it.
             self.record_submission(request);
         }
         self.step_node(machine, Input::ForwardEnded(request, result));

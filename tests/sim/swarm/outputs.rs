@@ -2,7 +2,7 @@
 
 use skep::base::id::NodeId;
 use skep::logic::manager::io as mio;
-use skep::logic::node::io::{Output, SecurityOutput, StorageJob};
+use skep::logic::node::io::{Input, Output, SecurityOutput, StorageJob};
 use skep::logic::raft::io::{Body, Entry, Message, Write};
 use skep::logic::worker::io::{self as wio, Action};
 use skep::logic::worker::queue;
@@ -240,6 +240,13 @@ impl World {
         assert!(bytes <= MESSAGE_BYTES_MAX, "invariant_messages_are_bounded: {bytes}");
         let target = self.machine_index(to).filter(|target| self.handshake(machine, *target));
         let Some(target) = target else { return };
+        // A restart of the peer breaks the connection, and the daemon reports the next one.
+        let incarnation = self.machines[target].incarnation;
+        if self.responds(machine, target)
+            && self.machines[machine].process.peers.insert(to, incarnation) != Some(incarnation)
+        {
+            self.feed(machine, Input::Manager(mio::Input::Reachable { peer: to }));
+        }
         for span in self.net.deliver(&mut self.rng, machine, target).into_iter().flatten() {
             self.schedule(span, Event::Peer(target, to, from, Box::new(message.clone())));
         }

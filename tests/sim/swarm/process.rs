@@ -39,6 +39,8 @@ pub(super) struct Process {
     /// The callers of pending joins, and the request of each join's last attempt.
     pub joins: BTreeMap<NodeId, Caller>,
     pub join_requests: BTreeMap<NodeId, RequestId>,
+    /// The incarnation of each manager to which this one has a Raft connection.
+    pub peers: BTreeMap<NodeId, u64>,
     /// The number of the session's connection.
     pub connection: Option<u64>,
     /// This process has requested a session or has been the leader.

@@ -309,7 +309,7 @@ impl World {
         };
         let node = task.node.and_then(|node| store.node(node));
         store.service(task.service).zip(node).is_some_and(|(service, node)| {
-            let is_active = node.spec.availability != Availability::Drain;
+            let is_active = node.spec.availability != Availability::Drain && !service.spec.stopped;
             is_active && satisfies_constraints(service, node) && !task.is_outdated(service)
         })
     }
