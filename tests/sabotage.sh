@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests the simulation: plants the bugs of tests/data/sim/sabotage.txt in a copy of the tree, each behind
-# a switch, and checks that each is found within SEEDS seeds (2,000).
+# a switch, and checks that its fault plan finds each. If a plan no longer does, the script searches SEEDS
+# seeds (2,000), shrinks the first failure and writes the new plan to that file.
 #   usage: tests/sabotage.sh [WORD]    only the bugs with that word in their name
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
@@ -42,24 +43,29 @@ pub fn has_bug(bug: usize) -> bool {
 EOF
 
 # Shares the target directory, so that the dependencies are not built again.
-simulate() {
-  (cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet -p skep-sim --test sim "$@") </dev/null
+simulator=$(cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet --profile sim -p skep-sim \
+  --test sim --no-run --message-format=json-render-diagnostics | sed -n 's|.*"executable":"\([^"]*\)".*|\1|p')
+
+# Runs the current bug's test with these settings. Sets `found` to its first expected failure.
+finds_bug() {
+  env BUG="$bug" TRACE_LINES=0 FAILURES=1000 STOP_AT="$expect" "$@" "$simulator" --exact "$test" >"$output" 2>&1 || :
+  found=$(grep -m 1 -aoE "seed [0-9]+ FAILED: .*($expect).*" "$output")
 }
-simulate --no-run
 
 missed=()
 for bug in "${!names[@]}"; do
-  name=${names[bug]} test=${tests[bug]} expect=${expected[bug]}
+  name=${names[bug]} expect=${expected[bug]} output=$work/$bug.txt
   [[ $name == *"${1:-}"* ]] || continue
-  output=$work/$bug.txt
-  started=$SECONDS
-  BUG=$bug SEEDS=${SEEDS:-2000} NO_SHRINK=1 TRACE_LINES=0 FAILURES=1000 STOP_AT=$expect \
-    simulate -- --exact "$test" >"$output" 2>&1 || true
-  found=$(grep -aE "seed [0-9]+ FAILED: .*($expect)" "$output" | head -n 1 || true)
-  if [ -n "$found" ]; then
-    say "found  $name ($((SECONDS - started)) s): ${found:0:160}"
+  read -r test seed faults <<<"${tests[bug]}"
+  if [ -n "$seed" ] && finds_bug NO_SHRINK=1 "$seed" ${faults:+"$faults"}; then
+    say "found     $name: ${found:0:100}"
+  elif finds_bug NO_SHRINK=1 SEED_START=0 SEEDS="${SEEDS:-2000}"; then
+    finds_bug SEED="$(cut -d ' ' -f 2 <<<"$found")" || die "the failure does not repeat: see $output"
+    plan=$(sed -n 's/^repeat with: \(.*\) cargo test.*/\1/p' "$output")
+    replace tests/data/sim/sabotage.txt "$name"$'\n'"${tests[bug]}" "$name"$'\n'"$test $plan"
+    say "new plan  $name: ${found:0:100}"
   else
-    say "MISSED $name: see $output"
+    say "MISSED    $name: see $output"
     missed+=("$name")
   fi
 done

@@ -88,23 +88,34 @@ fn invariant_name(reason: &str) -> &str {
     reason.split(':').next().unwrap_or("")
 }
 
-/// Regression seeds for `test`. Each line of the file is `TEST SEED REASON`.
-fn regressions(test: &str) -> Vec<u64> {
-    let text = include_str!("../data/sim/seeds.txt");
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let fields = lines.map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let of_test = fields.filter(|fields| fields.first() == Some(&test));
-    of_test.map(|fields| fields[1].parse().expect("a seed")).collect()
+fn parse_faults(text: &str) -> BTreeSet<usize> {
+    let numbers = text.split(',').filter(|item| !item.is_empty());
+    numbers.map(|item| item.parse().expect("a number")).collect()
 }
 
-fn seeds(test: &str, default_count: u64) -> Vec<u64> {
+/// The fault plans of `test` that reach known bugs. Their lines are `TEST SEED=n FAULTS=a,b`.
+fn regressions(test: &str) -> Vec<RunOptions> {
+    let lines = include_str!("../data/sim/sabotage.txt").lines();
+    let plans: BTreeSet<&str> =
+        lines.filter_map(|it| it.strip_prefix(test)?.strip_prefix(" SEED=")).collect();
+    let parse = |plan: &str| {
+        let (seed, faults) =
+            plan.split_once(" FAULTS=").map_or((plan, None), |it| (it.0, Some(it.1)));
+        RunOptions { seed: seed.parse().expect("a seed"), faults: faults.map(parse_faults) }
+    };
+    plans.into_iter().map(parse).collect()
+}
+
+fn runs(test: &str, default_count: u64) -> Vec<RunOptions> {
+    let faults = std::env::var("FAULTS").ok().as_deref().map(parse_faults);
+    let options = |seed| RunOptions { seed, faults: faults.clone() };
     if let Some(seed) = env_number("SEED") {
-        return vec![seed];
+        return vec![options(seed)];
     }
-    let start = env_number("SEED_START").unwrap_or(0);
-    let mut seeds = if start == 0 { regressions(test) } else { Vec::new() };
-    seeds.extend(start..start + env_number("SEEDS").unwrap_or(default_count));
-    seeds
+    let (start, mut runs) =
+        env_number("SEED_START").map_or_else(|| (0, regressions(test)), |it| (it, Vec::new()));
+    runs.extend((start..start + env_number("SEEDS").unwrap_or(default_count)).map(options));
+    runs
 }
 
 /// Runs all seeds of a test on all cores. Fails if any seed fails.
@@ -124,11 +135,7 @@ pub(crate) fn run_seeds_with_events(
     run: fn(&RunOptions) -> RunStats,
     required: &[&str],
 ) -> Result<(), String> {
-    let seeds = seeds(test, default_count);
-    let faults = std::env::var("FAULTS").ok().map(|text| {
-        let numbers = text.split(',').filter(|item| !item.is_empty());
-        numbers.map(|item| item.parse().expect("a number")).collect()
-    });
+    let runs = runs(test, default_count);
     let next = AtomicU64::new(0);
     let total = Mutex::new((RunStats::default(), 0u64, Vec::new()));
     let failures_max = usize::try_from(env_number("FAILURES").unwrap_or(FAILURES_MAX)).unwrap();
@@ -145,8 +152,7 @@ pub(crate) fn run_seeds_with_events(
             scope.spawn(|| {
                 loop {
                     let at = usize::try_from(next.fetch_add(1, Ordering::Relaxed)).unwrap();
-                    let Some(seed) = seeds.get(at) else { return };
-                    let options = RunOptions { seed: *seed, faults: faults.clone() };
+                    let Some(options) = runs.get(at).cloned() else { return };
                     let stats = try_run(run, &options);
                     let mut total = total.lock().unwrap();
                     total.1 += 1;
@@ -222,7 +228,7 @@ pub(crate) fn shrink_and_report(
     if try_run(run, &shrunk).is_err() && std::env::var_os("NO_SHRINK").is_none() {
         let all = shrunk.faults.clone().unwrap_or_else(|| (0..PLANNED_FAULTS.take()).collect());
         let mut remaining: Vec<usize> = all.into_iter().collect();
-        let mut chunk = remaining.len().div_ceil(2);
+        let mut chunk = remaining.len();
         while chunk > 0 && runs < SHRINK_RUNS_MAX {
             let mut at = 0;
             while at < remaining.len() && runs < SHRINK_RUNS_MAX {
