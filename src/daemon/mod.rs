@@ -8,11 +8,11 @@
 //!
 //! ```text
 //! lifecycle                  init, join, restore, unlock, leave, shutdown
-//! event_loop                 routes events between the components
+//! event_loop                 passes events to the node and performs its outputs
 //! image_gc                   removes images under disk pressure
 //! engine                     the interface for the API
 //! handle, event              what API threads share with the loop, and the loop's queue
-//! manager                    the manager, its Raft log and pending commands
+//! manager                    the manager's Raft log, and the callers of its commands
 //! sessions, security         sessions between nodes; the CA and autolock
 //! moves                      performs the operations of volume moves
 //! discovery                  gossip

@@ -1,7 +1,7 @@
 //! Deterministic simulation of a whole swarm. The production state machines run against simulated
 //! time, network, disks, clocks and containers.
 //!
-//! `SEED=n cargo test --test sim NAME` replays one seed, `SEED_START=a SEEDS=n` runs n seeds from
+//! `SEED=n cargo test -p skep-sim NAME` replays one seed, `SEED_START=a SEEDS=n` runs n seeds from
 //! a, and `FAULTS=1,4` keeps only those faults of a seed's plan. The last output line reports the
 //! number of runs, their length and any failures. `tests/it` covers real disks and containers.
 

@@ -264,7 +264,10 @@ pub(crate) fn shrink_and_report(
         let numbers: Vec<String> = faults.iter().map(ToString::to_string).collect();
         format!("FAULTS={} ", numbers.join(","))
     });
-    print_line(&format!("repeat with: SEED={} {faults}cargo test --test sim {test}", options.seed));
+    print_line(&format!(
+        "repeat with: SEED={} {faults}cargo test -p skep-sim -- --exact {test}",
+        options.seed
+    ));
 }
 
 /// Runs one test and converts a panic into an error.

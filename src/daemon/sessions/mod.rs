@@ -1,5 +1,4 @@
-//! Connects the two session state machines to their connections: the leader's dispatcher, and each
-//! other node's worker session.
+//! The connections of sessions, at the leader's end and at the worker's.
 
 pub(crate) mod leader;
 pub(crate) mod worker;
