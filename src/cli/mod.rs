@@ -33,6 +33,7 @@ use crate::cli::commands::{
     node, payload, service, stack, swarm, system, unlock, volume,
 };
 use crate::cli::input::join_file;
+use args::swarm::{Swarm, SwarmCommand};
 use args::{Command, Skep};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use commands::backup::fuzz::header as fuzz_backup_header;
@@ -118,8 +119,7 @@ fn execute(
 
 fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     match command {
-        Command::Ca(ca)
-        | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Ca(ca) }) => {
+        Command::Ca(ca) | Command::Swarm(Swarm { command: SwarmCommand::Ca(ca) }) => {
             swarm::ca(&ca, ctx)
         }
         Command::Backup(args) => backup::backup(&args, ctx),
@@ -141,34 +141,30 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Image(image) => image::run(image.command, ctx),
         Command::Info(info) => system::info(&info, ctx),
         Command::System(args) => system::run(args.command, ctx, hooks),
-        Command::Init(init)
-        | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Init(init) }) => {
+        Command::Init(init) | Command::Swarm(Swarm { command: SwarmCommand::Init(init) }) => {
             swarm::init(init, ctx, hooks)
         }
-        Command::Join(join)
-        | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Join(join) }) => {
+        Command::Join(join) | Command::Swarm(Swarm { command: SwarmCommand::Join(join) }) => {
             swarm::join(join, ctx, hooks)
         }
         Command::JoinToken(token)
-        | Command::Swarm(args::swarm::Swarm {
-            command: args::swarm::SwarmCommand::JoinToken(token),
-        }) => swarm::join_token(&token, ctx),
-        Command::Leave(leave)
-        | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Leave(leave) }) => {
+        | Command::Swarm(Swarm { command: SwarmCommand::JoinToken(token) }) => {
+            swarm::join_token(&token, ctx)
+        }
+        Command::Leave(leave) | Command::Swarm(Swarm { command: SwarmCommand::Leave(leave) }) => {
             swarm::leave(&leave, ctx)
         }
-        Command::Unlock(_)
-        | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Unlock(_) }) => {
+        Command::Unlock(_) | Command::Swarm(Swarm { command: SwarmCommand::Unlock(_) }) => {
             unlock::unlock(ctx)
         }
         Command::UnlockKey(key)
-        | Command::Swarm(args::swarm::Swarm {
-            command: args::swarm::SwarmCommand::UnlockKey(key),
-        }) => unlock::unlock_key(&key, ctx),
+        | Command::Swarm(Swarm { command: SwarmCommand::UnlockKey(key) }) => {
+            unlock::unlock_key(&key, ctx)
+        }
         Command::Update(update)
-        | Command::Swarm(args::swarm::Swarm {
-            command: args::swarm::SwarmCommand::Update(update),
-        }) => unlock::update(&update, ctx),
+        | Command::Swarm(Swarm { command: SwarmCommand::Update(update) }) => {
+            unlock::update(&update, ctx)
+        }
         Command::Load(load) => image::load(&load, ctx),
         Command::Login(args) => login::login(&args, ctx),
         Command::Logout(args) => login::logout(&args, ctx),

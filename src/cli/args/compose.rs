@@ -24,7 +24,6 @@ pub struct Compose {
     /// project name
     #[argh(option, arg_name = "string", short = 'p')]
     pub project_name: Option<String>,
-    /// the command
     #[argh(subcommand)]
     pub command: ComposeCommand,
 }
@@ -32,7 +31,6 @@ pub struct Compose {
 /// Subcommands of `compose`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum ComposeCommand {
     Config(Config),
     Cp(Cp),
@@ -92,10 +90,8 @@ pub struct Cp {
     /// the replica (default: from the first, and to all)
     #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
     pub index: Option<u64>,
-    /// the source
     #[argh(positional)]
     pub source: String,
-    /// the destination
     #[argh(positional)]
     pub destination: String,
 }

@@ -9,14 +9,12 @@ use crate::cli::parse::value::{self, Filter};
 #[argh(subcommand, name = "container")]
 pub struct Container {
     #[argh(subcommand)]
-    /// the command
     pub command: ContainerCommand,
 }
 
 /// Subcommands of `container`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum ContainerCommand {
     Cp(super::cp::Cp),
     Inspect(Inspect),
@@ -39,7 +37,6 @@ pub struct InspectAny {
     /// only inspect objects of this type, such as "container" or "task"
     #[argh(option, arg_name = "string", long = "type")]
     pub kind: Option<String>,
-    /// the objects
     #[argh(positional)]
     pub names: Vec<String>,
 }
@@ -51,7 +48,6 @@ pub struct Inspect {
     /// format output using a Go template, or "json"
     #[argh(option, arg_name = "string", short = 'f')]
     pub format: Option<String>,
-    /// the containers
     #[argh(positional)]
     pub containers: Vec<String>,
 }
@@ -63,7 +59,6 @@ pub struct Kill {
     /// signal to send to the container (default "KILL")
     #[argh(option, arg_name = "string", short = 's')]
     pub signal: Option<String>,
-    /// the containers
     #[argh(positional)]
     pub containers: Vec<String>,
 }
@@ -91,7 +86,6 @@ pub struct Logs {
     /// show logs before a timestamp or relative time
     #[argh(option, arg_name = "string")]
     pub until: Option<String>,
-    /// the container
     #[argh(positional)]
     pub container: String,
 }
@@ -133,7 +127,6 @@ pub struct Restart {
     /// seconds to wait before killing the container; -1 waits without a limit
     #[argh(option, arg_name = "string", short = 't')]
     pub timeout: Option<String>,
-    /// the containers
     #[argh(positional)]
     pub containers: Vec<String>,
 }
@@ -148,7 +141,6 @@ pub struct Stop {
     /// seconds to wait before killing the container; -1 waits without a limit
     #[argh(option, arg_name = "string", short = 't')]
     pub timeout: Option<String>,
-    /// the containers
     #[argh(positional)]
     pub containers: Vec<String>,
 }

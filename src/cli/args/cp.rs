@@ -19,10 +19,8 @@ pub struct Cp {
     /// suppress progress output, which is the default without a terminal
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the source
     #[argh(positional)]
     pub source: String,
-    /// the destination
     #[argh(positional)]
     pub destination: String,
 }

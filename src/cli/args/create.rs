@@ -96,7 +96,6 @@ pub struct CreateArgs {
     /// mount a tmpfs directory (PATH[:OPTIONS])
     #[argh(option, arg_name = "tmpfs", from_str_fn(tmpfs::parse))]
     pub tmpfs: Vec<Mount>,
-    /// the image
     #[argh(positional)]
     pub image: String,
     /// the command and its arguments

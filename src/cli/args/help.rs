@@ -1,7 +1,5 @@
 //! Help in Docker's layout: usage line, description, aliases, commands, options in two columns.
 
-use std::fmt::Write;
-
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
 use super::argv::{self, CommandContext, EarlyExit, full_command};
@@ -58,53 +56,40 @@ pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
     let mut out = format!("{}\n\n{}\n", usage(context), info.description);
     let aliases = aliases(context);
     if !aliases.is_empty() {
-        push(&mut out, format_args!("\nAliases:\n  {aliases}\n"));
+        out += &format!("\nAliases:\n  {aliases}\n");
     }
     if !info.commands.is_empty() {
-        push(&mut out, format_args!("\nCommands:\n"));
+        out += "\nCommands:\n";
         let name_width = info.commands.iter().map(|sub| sub.name.len()).max().unwrap_or(0).max(11);
         let mut commands: Vec<_> = info.commands.iter().collect();
         commands.sort_by_key(|sub| sub.name);
         for sub in commands {
-            push(
-                &mut out,
-                format_args!("  {:name_width$} {}\n", sub.name, sub.command.description),
-            );
+            out += &format!("  {:name_width$} {}\n", sub.name, sub.command.description);
         }
     }
     if context.path.is_empty() {
         out.push_str("\nContainer shortcuts:\n");
         let mut names: Vec<&str> = argv::container_shortcuts().collect();
         names.sort_unstable();
-        push(&mut out, format_args!("  {}\n", names.join(", ")));
+        out += &format!("  {}\n", names.join(", "));
         out.push_str("\nManual topics:\n");
         let name_width = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);
         for page in PAGES {
-            push(&mut out, format_args!("  {:name_width$}  {}\n", page.topic, page.title()));
+            out += &format!("  {:name_width$}  {}\n", page.topic, page.title());
         }
     }
     let options = options(info, columns);
     if !options.is_empty() {
-        push(&mut out, format_args!("\nOptions:\n{options}"));
+        out += &format!("\nOptions:\n{options}");
     }
     if !info.commands.is_empty() {
         let name = full_command(context);
-        push(
-            &mut out,
-            format_args!("\nRun '{name} COMMAND --help' for more information on a command.\n"),
-        );
+        out += &format!("\nRun '{name} COMMAND --help' for more information on a command.\n");
     }
     if context.path.is_empty() {
         out.push_str("Run 'skep help TOPIC' to read a page of the manual.\n");
     }
     out
-}
-
-fn push(out: &mut String, content: std::fmt::Arguments<'_>) {
-    // Writing to a `String` cannot fail.
-    if out.write_fmt(content).is_err() {
-        out.push_str("<format error>");
-    }
 }
 
 /// `Usage:  skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]`.
@@ -156,7 +141,7 @@ fn options(info: &CommandInfoWithArgs, columns: usize) -> String {
     for (flag, names) in flags.iter().zip(&names) {
         let description =
             wrap(name_width + 3, columns.saturating_sub(1), &capitalize(flag.description));
-        push(&mut out, format_args!("{names:name_width$}   {description}\n"));
+        out += &format!("{names:name_width$}   {description}\n");
     }
     out
 }
@@ -195,7 +180,7 @@ fn wrap(indent: usize, width: usize, content: &str) -> String {
         if after.is_empty() {
             return out;
         }
-        push(&mut out, format_args!("\n{}", " ".repeat(indent)));
+        out += &format!("\n{}", " ".repeat(indent));
         rest = after;
     }
 }

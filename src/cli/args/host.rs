@@ -46,7 +46,6 @@ pub struct Uninstall {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "completion", note = "(bash|zsh|fish)")]
 pub struct Completion {
-    /// the shell
     #[argh(positional)]
     pub shell: String,
 }

@@ -9,14 +9,12 @@ use crate::cli::parse::value::{self, Filter};
 #[argh(subcommand, name = "image")]
 pub struct Image {
     #[argh(subcommand)]
-    /// the command
     pub command: ImageCommand,
 }
 
 /// Subcommands of `image`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum ImageCommand {
     History(History),
     Inspect(Inspect),
@@ -48,7 +46,6 @@ pub struct History {
     /// only show image IDs
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the image
     #[argh(positional)]
     pub image: String,
 }
@@ -60,7 +57,6 @@ pub struct Inspect {
     /// format output using a Go template, or "json"
     #[argh(option, arg_name = "string", short = 'f')]
     pub format: Option<String>,
-    /// the images
     #[argh(positional)]
     pub images: Vec<String>,
 }
@@ -129,7 +125,6 @@ pub struct Pull {
     /// suppress verbose output
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the image
     #[argh(positional)]
     pub image: String,
 }
@@ -144,7 +139,6 @@ pub struct Rm {
     /// do not delete untagged parents
     #[argh(switch)]
     pub no_prune: bool,
-    /// the images
     #[argh(positional)]
     pub images: Vec<String>,
 }
@@ -159,7 +153,6 @@ pub struct Save {
     /// save only these platforms, such as "linux/arm64,linux/arm/v7"
     #[argh(option, arg_name = "strings")]
     pub platform: Vec<String>,
-    /// the images
     #[argh(positional)]
     pub images: Vec<String>,
 }
@@ -168,7 +161,6 @@ pub struct Save {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "tag", note = "SOURCE_IMAGE[:TAG] TARGET_IMAGE[:TAG]")]
 pub struct Tag {
-    /// the image
     #[argh(positional)]
     pub source: String,
     /// the new name

@@ -41,14 +41,12 @@ pub struct Skep {
     #[argh(option, arg_name = "string", short = 'H')]
     pub host: Option<String>,
     #[argh(subcommand)]
-    /// the command
     pub command: Command,
 }
 
 /// Top-level commands.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 #[allow(clippy::large_enum_variant, reason = "one value per run; argh cannot box")]
 pub enum Command {
     Backup(backup::Backup),

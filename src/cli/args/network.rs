@@ -9,14 +9,12 @@ use crate::cli::parse::value::{self, Filter};
 #[argh(subcommand, name = "network")]
 pub struct Network {
     #[argh(subcommand)]
-    /// the command
     pub command: NetworkCommand,
 }
 
 /// Subcommands of `network`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum NetworkCommand {
     Create(Create),
     Inspect(Inspect),
@@ -56,7 +54,6 @@ pub struct Create {
     /// subnet in CIDR format that represents a network segment
     #[argh(option, arg_name = "strings")]
     pub subnet: Vec<String>,
-    /// the name
     #[argh(positional)]
     pub name: String,
 }
@@ -71,7 +68,6 @@ pub struct Inspect {
     /// verbose output for diagnostics
     #[argh(switch, short = 'v')]
     pub verbose: bool,
-    /// the networks
     #[argh(positional)]
     pub networks: Vec<String>,
 }
@@ -113,7 +109,6 @@ pub struct Rm {
     /// do not error if the network does not exist
     #[argh(switch, short = 'f')]
     pub force: bool,
-    /// the networks
     #[argh(positional)]
     pub networks: Vec<String>,
 }

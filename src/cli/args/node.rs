@@ -9,14 +9,12 @@ use crate::cli::parse::value::{self, Filter};
 #[argh(subcommand, name = "node")]
 pub struct Node {
     #[argh(subcommand)]
-    /// the command
     pub command: NodeCommand,
 }
 
 /// Subcommands of `node`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum NodeCommand {
     Demote(Demote),
     Inspect(Inspect),
@@ -31,7 +29,6 @@ pub enum NodeCommand {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "demote", note = "NODE [NODE...]")]
 pub struct Demote {
-    /// the nodes
     #[argh(positional)]
     pub nodes: Vec<String>,
 }
@@ -40,7 +37,6 @@ pub struct Demote {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "promote", note = "NODE [NODE...]")]
 pub struct Promote {
-    /// the nodes
     #[argh(positional)]
     pub nodes: Vec<String>,
 }
@@ -52,7 +48,6 @@ pub struct Rm {
     /// force remove a node from the swarm
     #[argh(switch, short = 'f')]
     pub force: bool,
-    /// the nodes
     #[argh(positional)]
     pub nodes: Vec<String>,
 }
@@ -79,7 +74,6 @@ pub struct Update {
     /// role of the node ("worker", "manager")
     #[argh(option, arg_name = "string")]
     pub role: Option<String>,
-    /// the node
     #[argh(positional)]
     pub node: String,
 }
@@ -94,7 +88,6 @@ pub struct Inspect {
     /// print the information in a human friendly format
     #[argh(switch)]
     pub pretty: bool,
-    /// the nodes
     #[argh(positional)]
     pub nodes: Vec<String>,
 }
@@ -136,7 +129,6 @@ pub struct Ps {
     /// only display task IDs
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the nodes
     #[argh(positional)]
     pub nodes: Vec<String>,
 }

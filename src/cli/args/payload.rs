@@ -9,14 +9,12 @@ use crate::cli::parse::value::{self, Filter};
 #[argh(subcommand, name = "secret")]
 pub struct Secret {
     #[argh(subcommand)]
-    /// the command
     pub command: SecretCommand,
 }
 
 /// Subcommands of `secret`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum SecretCommand {
     Create(SecretCreate),
     Inspect(SecretInspect),
@@ -37,10 +35,8 @@ pub struct SecretCreate {
     /// template driver ("golang")
     #[argh(option, arg_name = "string")]
     pub template_driver: Option<String>,
-    /// the name
     #[argh(positional)]
     pub name: String,
-    /// the file
     #[argh(positional)]
     pub file: Option<String>,
 }
@@ -55,7 +51,6 @@ pub struct SecretInspect {
     /// print the information in a human friendly format
     #[argh(switch)]
     pub pretty: bool,
-    /// the secrets
     #[argh(positional)]
     pub names: Vec<String>,
 }
@@ -79,7 +74,6 @@ pub struct SecretLs {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "rm", note = "SECRET [SECRET...]")]
 pub struct SecretRm {
-    /// the secrets
     #[argh(positional)]
     pub names: Vec<String>,
 }
@@ -89,14 +83,12 @@ pub struct SecretRm {
 #[argh(subcommand, name = "config")]
 pub struct Config {
     #[argh(subcommand)]
-    /// the command
     pub command: ConfigCommand,
 }
 
 /// Subcommands of `config`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum ConfigCommand {
     Create(ConfigCreate),
     Inspect(ConfigInspect),
@@ -114,10 +106,8 @@ pub struct ConfigCreate {
     /// template driver ("golang")
     #[argh(option, arg_name = "string")]
     pub template_driver: Option<String>,
-    /// the name
     #[argh(positional)]
     pub name: String,
-    /// the file
     #[argh(positional)]
     pub file: String,
 }
@@ -132,7 +122,6 @@ pub struct ConfigInspect {
     /// print the information in a human friendly format
     #[argh(switch)]
     pub pretty: bool,
-    /// the configs
     #[argh(positional)]
     pub names: Vec<String>,
 }
@@ -156,7 +145,6 @@ pub struct ConfigLs {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "rm", note = "CONFIG [CONFIG...]")]
 pub struct ConfigRm {
-    /// the configs
     #[argh(positional)]
     pub names: Vec<String>,
 }

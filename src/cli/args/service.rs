@@ -11,14 +11,12 @@ use crate::cli::parse::value::{self, Filter};
 #[argh(subcommand, name = "service")]
 pub struct Service {
     #[argh(subcommand)]
-    /// the command
     pub command: ServiceCommand,
 }
 
 /// Subcommands of `service`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 #[allow(clippy::large_enum_variant, reason = "one value per run; argh cannot box")]
 pub enum ServiceCommand {
     Create(Create),
@@ -42,7 +40,6 @@ pub struct Inspect {
     /// print the information in a human friendly format
     #[argh(switch)]
     pub pretty: bool,
-    /// the services
     #[argh(positional)]
     pub services: Vec<String>,
 }
@@ -118,7 +115,6 @@ pub struct Ps {
     /// only display task IDs
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the services
     #[argh(positional)]
     pub services: Vec<String>,
 }
@@ -127,7 +123,6 @@ pub struct Ps {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "rm", note = "SERVICE [SERVICE...]")]
 pub struct Rm {
-    /// the services
     #[argh(positional)]
     pub services: Vec<String>,
 }
@@ -142,7 +137,6 @@ pub struct Rollback {
     /// suppress progress output
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the service
     #[argh(positional)]
     pub service: String,
 }

@@ -10,14 +10,12 @@ use crate::compose::stack::ResolveImage;
 #[argh(subcommand, name = "stack")]
 pub struct Stack {
     #[argh(subcommand)]
-    /// the command
     pub command: StackCommand,
 }
 
 /// Subcommands of `stack`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum StackCommand {
     Config(Config),
     Deploy(Deploy),
@@ -109,7 +107,6 @@ pub struct Logs {
     /// show timestamps
     #[argh(switch, short = 't')]
     pub timestamps: bool,
-    /// the stack
     #[argh(positional)]
     pub stack: String,
     /// only these services
@@ -145,7 +142,6 @@ pub struct Ps {
     /// only display task IDs
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the stack
     #[argh(positional)]
     pub stack: String,
 }
@@ -157,7 +153,6 @@ pub struct Rm {
     /// exit without waiting for the tasks to stop (default true)
     #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 'd')]
     pub detach: Option<bool>,
-    /// the stacks
     #[argh(positional)]
     pub stacks: Vec<String>,
 }
@@ -175,7 +170,6 @@ pub struct Services {
     /// only display IDs
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the stack
     #[argh(positional)]
     pub stack: String,
 }

@@ -8,14 +8,12 @@ use argh::{ArgsInfo, FromArgs};
 #[argh(subcommand, name = "swarm")]
 pub struct Swarm {
     #[argh(subcommand)]
-    /// the command
     pub command: SwarmCommand,
 }
 
 /// Subcommands of `swarm`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum SwarmCommand {
     Ca(Ca),
     Init(Init),

@@ -30,14 +30,12 @@ pub struct Demo {
 #[argh(subcommand, name = "system")]
 pub struct System {
     #[argh(subcommand)]
-    /// the command
     pub command: SystemCommand,
 }
 
 /// Subcommands of `system`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum SystemCommand {
     Df(Df),
     DialStdio(DialStdio),

@@ -166,7 +166,6 @@ pub struct UpdateArgs {
     /// remove a tmpfs mount by its path
     #[argh(option, arg_name = "list")]
     pub tmpfs_rm: Vec<String>,
-    /// the service
     #[argh(positional)]
     pub service: String,
 }

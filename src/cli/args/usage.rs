@@ -15,7 +15,6 @@ pub struct Stats {
     /// do not truncate output
     #[argh(switch)]
     pub no_trunc: bool,
-    /// the containers
     #[argh(positional)]
     pub containers: Vec<String>,
 }
@@ -24,7 +23,6 @@ pub struct Stats {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "top", note = "CONTAINER [PS_OPTION...]")]
 pub struct Top {
-    /// the container
     #[argh(positional)]
     pub container: String,
     /// options such as -ef, aux or -o pid,args

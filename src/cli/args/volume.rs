@@ -9,14 +9,12 @@ use crate::cli::parse::value::{self, Filter};
 #[argh(subcommand, name = "volume")]
 pub struct Volume {
     #[argh(subcommand)]
-    /// the command
     pub command: VolumeCommand,
 }
 
 /// Subcommands of `volume`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
-#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum VolumeCommand {
     Create(Create),
     Export(Export),
@@ -42,7 +40,6 @@ pub struct Create {
     /// set driver specific options
     #[argh(option, arg_name = "map", short = 'o')]
     pub opt: Vec<String>,
-    /// the name
     #[argh(positional)]
     pub name: Option<String>,
 }
@@ -63,7 +60,6 @@ pub struct Export {
     /// suppress progress output
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// the volume
     #[argh(positional)]
     pub volume: String,
 }
@@ -84,7 +80,6 @@ pub struct Import {
     /// delete the content of a volume that is not empty
     #[argh(switch)]
     pub replace: bool,
-    /// the volume
     #[argh(positional)]
     pub volume: String,
 }
@@ -96,7 +91,6 @@ pub struct Inspect {
     /// format output using a Go template, or "json"
     #[argh(option, arg_name = "string", short = 'f')]
     pub format: Option<String>,
-    /// the volumes
     #[argh(positional)]
     pub volumes: Vec<String>,
 }
@@ -183,7 +177,6 @@ pub struct Rm {
     /// the node to remove them from (default: this one)
     #[argh(option, arg_name = "string")]
     pub node: Option<String>,
-    /// the volumes
     #[argh(positional)]
     pub volumes: Vec<String>,
 }

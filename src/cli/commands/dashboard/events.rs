@@ -11,7 +11,8 @@ use super::feed::{Feed, Resource};
 use super::follow::{open, read_line};
 use crate::cli::client::Client;
 use crate::cli::error::CliError;
-use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, Event};
+use crate::model::engine::event::EventMessage;
+use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE};
 
 /// Number of events that the page shows. Older ones are dropped.
 const EVENTS_MAX: usize = 100;
@@ -62,7 +63,7 @@ fn read_stream(client: &Client, feed: &Feed) -> Result<(), CliError> {
             break;
         }
         let Some(event) = serde_json::from_slice(&line).ok().filter(is_shown) else { continue };
-        if event.r#type == "node" {
+        if event.kind == "node" {
             feed.mark_stale(Resource::Nodes);
         }
         feed.mark_stale(Resource::Services);
@@ -74,8 +75,8 @@ fn read_stream(client: &Client, feed: &Feed) -> Result<(), CliError> {
 }
 
 /// Excludes secrets and configs, and exec events, whose action contains the command line.
-fn is_shown(event: &Event) -> bool {
-    match event.r#type.as_str() {
+fn is_shown(event: &EventMessage) -> bool {
+    match event.kind.as_str() {
         "node" | "service" => true,
         "network" | "volume" => matches!(event.action.as_str(), "create" | "remove" | "destroy"),
         "container" => {
@@ -85,12 +86,12 @@ fn is_shown(event: &Event) -> bool {
     }
 }
 
-fn summarize(event: &Event, sequence: u64) -> Value {
+fn summarize(event: &EventMessage, sequence: u64) -> Value {
     let copy = |key: &&str| Some(((*key).to_owned(), json!(event.actor.attributes.get(*key)?)));
     json!({
         "sequence": sequence,
         "time": event.time_nano / 1_000_000,
-        "type": event.r#type,
+        "type": event.kind,
         "action": event.action,
         "id": event.actor.id,
         "attributes": ATTRIBUTES.iter().filter_map(copy).collect::<Map<_, _>>(),

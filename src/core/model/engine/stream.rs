@@ -1,6 +1,6 @@
 //! What the Engine API streams: log frames, progress lines, events.
 
-use super::{Labels, engine};
+use super::engine;
 
 /// Bytes before the payload of each log frame: the stream, three zeros, the length in big endian.
 pub const FRAME_HEADER: usize = 8;
@@ -86,17 +86,6 @@ engine! {
     /// Why a stream ended early.
     ErrorDetail {
         omit { code: i64 = "code", message: String = "message" }
-    }
-
-    /// One line of `/events`.
-    Event {
-        always { r#type: String, action: String, actor: Actor }
-        omit { scope: String = "scope", time: i64 = "time", time_nano: i64 = "timeNano" }
-    }
-
-    /// The object that an event concerns.
-    Actor {
-        always { id: String = "ID", attributes: Labels }
     }
 }
 
