@@ -8,8 +8,8 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-all=(format build layout units shell javascript lints simulation integration serial systemd leftovers)
-# These need only CPU. They run at the lowest priority while the integration tests wait on timers.
+all=(format shell javascript build lints simulation layout units integration serial systemd leftovers)
+# These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
 background=(shell javascript lints simulation)
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
@@ -45,12 +45,12 @@ stage_layout() { run_tests "$(<"$out/tidy.path")"; }
 stage_units() {
   local binary binaries
   mapfile -t binaries <"$out/units.path"
-  [ ${#binaries[@]} -gt 0 ] || die "cargo built no unit tests"
+  [[ ${binaries[*]} = */deps/skep_core-* ]] || die "cargo did not build the unit tests of skep-core"
   for binary in "${binaries[@]}"; do run_tests "$binary"; done
 }
 
 stage_shell() {
-  find .ci cross src systemd tests -type f \( -name '*.sh' -o -path .ci/run \) |
+  find .ci .config cross src systemd tests -type f \( -name '*.sh' -o -path .ci/run \) |
     grep -vxFf .config/shellcheck-exempt.txt | xargs -d '\n' shellcheck --external-sources
   find tests -name '*.py' -exec pyflakes3 {} +
 }
@@ -65,7 +65,7 @@ stage_lints() { gate_cargo clippy --all-targets --features skep/fuzzing -- -D wa
 stage_simulation() { gate_cargo test --test sim; }
 
 stage_integration() {
-  run_tests "$(<"$out/it.path")" --test-threads "${TEST_THREADS:-4}" --exact "${serial[@]/#/--skip=}"
+  run_tests "$(<"$out/it.path")" --test-threads "${TEST_THREADS:-6}" --exact "${serial[@]/#/--skip=}"
 }
 
 stage_serial() {

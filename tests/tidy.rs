@@ -276,7 +276,8 @@ fn module_files(tree: &Tree) -> Vec<String> {
         let dir = format!("{}/", path.trim_end_matches(".rs"));
         // A file directly in `tests/` is the root of a test target.
         let is_target = path.matches('/').count() == 1 && path.starts_with("tests/");
-        if !is_target && rust_files(tree).any(|(other, _)| other.starts_with(&dir)) {
+        let mut children = tree.range(dir.clone()..).take_while(|it| it.0.starts_with(&dir));
+        if !is_target && children.any(|(child, _)| child.ends_with(".rs")) {
             violations.push(format!("{path}: move it to {dir}mod.rs"));
         }
         if path.ends_with("_tests.rs") {

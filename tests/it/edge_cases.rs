@@ -150,7 +150,7 @@ fn log_recovers_after_concurrent_writes_on_a_full_disk() {
     let ballast = node.data_root().join("ballast");
     // Use specs of several KB, so that the log soon needs another block.
     let label = "x".repeat(6_000);
-    let error_count = || node.daemon_log().matches("no space left").count();
+    let error_count = || node.daemon_log().matches("no space left for the log").count();
     for round in 0..4 {
         let before = error_count();
         node.fill_disk(&ballast);
@@ -159,7 +159,7 @@ fn log_recovers_after_concurrent_writes_on_a_full_disk() {
             .iter()
             .map(|name| {
                 node.command("sh")
-                    .args(["-c", r#"for i in 1 2 3 4 5 6; do "$0" service create -q -d --replicas 0 --label "a=$1" --name "$2-$i" skep/hello; done; exit 0"#])
+                    .args(["-c", r#"for i in 1 2 3 4 5 6; do "$0" service create -q -d --replicas 0 --label "a=$1" --name "$2-$i" --no-resolve-image unused; done; exit 0"#])
                     .args([crate::node::SKEP, &label, name])
                     .stdout(Stdio::null())
                     .stderr(Stdio::null())
@@ -182,7 +182,8 @@ fn log_recovers_after_concurrent_writes_on_a_full_disk() {
             "0",
             "--name",
             &format!("after{round}"),
-            "skep/hello",
+            "--no-resolve-image",
+            "unused",
         ]);
     }
     assert!(!node.daemon_log().contains("does not follow the log"), "{}", node.daemon_log());

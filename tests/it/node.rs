@@ -294,12 +294,13 @@ impl Node {
 
     /// Fetches `http://ADDRESS/` from the node. Returns `None` if the request fails.
     pub(crate) fn get(&self, address: &str) -> Option<String> {
-        let output = self
-            .command("curl")
-            .args(["-sf", "-m", "5", &format!("http://{address}/")])
-            .output()
-            .expect("curl");
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+        // Tests poll with this, and starting curl costs more CPU than the request.
+        crate::net::in_netns(&Path::new("/run/netns").join(&self.netns), || {
+            let request = ureq::get(format!("http://{address}/")).config();
+            let request = request.proxy(None).max_redirects(0);
+            let response = request.timeout_global(Some(Duration::from_secs(5))).build().call();
+            response.ok()?.body_mut().read_to_string().ok()
+        })
     }
 
     /// A GET on the daemon's socket, as JSON.
