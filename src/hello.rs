@@ -224,7 +224,7 @@ impl Connection {
                 self.input.len().min(usize::try_from(self.body_remaining).unwrap_or(usize::MAX));
             self.input.drain(..skipped);
             self.body_remaining -= skipped as u64;
-            let head = match Head::parse(&self.input, HEAD_BYTES_MAX) {
+            let head = match Head::parse(&self.input, HEAD_BYTES_MAX + 1) {
                 Ok(Some(head)) => head,
                 Ok(None) => return,
                 Err(HeadError::Malformed) => return self.reject("400 Bad Request"),
