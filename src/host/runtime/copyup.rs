@@ -102,14 +102,15 @@ fn copy_entry(source: &Path, copy: &Path, meta: &fs::Metadata) -> Result<(), Run
     copy_metadata_with(source, copy, is_portable_xattr, Some(mtime_of(meta)))
 }
 
-/// Copies the owner, mode, ACLs, capabilities and user attributes.
+/// Copies the owner, mode, ACLs, capabilities and user attributes of a directory. Follows both
+/// paths, because the user may have replaced the root of a volume with a symlink.
 pub(super) fn copy_metadata(from: &Path, to: &Path) -> Result<(), RuntimeError> {
-    copy_metadata_with(from, to, is_portable_xattr, None)
+    copy_metadata_with(&from.join("."), &to.join("."), is_portable_xattr, None)
 }
 
 /// Copies the owner and mode of directory `from` to `to`, with the ACLs that the mode summarizes.
 pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeError> {
-    copy_metadata_with(from, to, is_acl, None)
+    copy_metadata_with(&from.join("."), &to.join("."), is_acl, None)
 }
 
 fn copy_metadata_with(
@@ -148,4 +149,24 @@ pub(super) fn has_default_permissions(directory: &Path) -> Result<bool, RuntimeE
 pub(super) fn sync(directory: &Path) -> Result<(), RuntimeError> {
     let fd = File::open(directory).context("open", directory)?;
     nix::unistd::syncfs(fd).context("sync", directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_symlink_as_the_root_of_a_volume_is_followed() {
+        let dir = std::env::temp_dir().join(format!("skep-copyup-{}", std::process::id()));
+        let [image, disk, staging, link] = ["a", "b", "c", "d"].map(|name| dir.join(name));
+        [&image, &disk, &staging].iter().for_each(|it| fs::create_dir_all(it).unwrap());
+        fs::set_permissions(&image, fs::Permissions::from_mode(0o731)).unwrap();
+        symlink(&disk, &link).unwrap();
+        copy_metadata(&image, &link).unwrap();
+        copy_owner_and_mode(&link, &staging).unwrap();
+        assert_eq!([disk, staging].map(|it| it.metadata().unwrap().mode() & 0o777), [0o731; 2]);
+        fs::remove_dir_all(dir).unwrap();
+    }
 }
