@@ -90,7 +90,7 @@ mod tests {
         let (node, cluster) = (NodeId::new(1), ClusterId::new(2));
         let v1 = (node, cluster, "10.0.0.1:2377", "0.0.0.0:2377", true);
         state_file::write(&Identity::path(&dir), Kind::NODE, 1, &v1).unwrap();
-        let error = error_chain::format(&Identity::read(&dir).unwrap_err());
+        let error = crate::base::error_chain::format(&Identity::read(&dir).unwrap_err());
         assert!(error.contains("node/identity") && error.contains("older than skep 0.1.0"));
         std::fs::remove_dir_all(&dir).unwrap();
     }

@@ -1,5 +1,6 @@
 //! The fuzz target of gossip. It feeds each layer directly, since no mutation passes the encryption.
 
+use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::net::SocketAddr;
 
@@ -9,7 +10,6 @@ use super::filter::MessageFilter;
 use super::fragments::Reassembler;
 use super::session::SessionLayer;
 use super::{AdmittedNodes, Counters, Key, Keys, Salt, compact, wire};
-use crate::base::collections::BTreeMap;
 use crate::base::time::Time;
 
 /// Treats the bytes as a datagram, as a series of fragments, and as a decrypted message.
