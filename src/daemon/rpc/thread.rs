@@ -52,7 +52,8 @@ pub(super) struct Tasks(Weak<LocalExecutor<'static>>);
 impl Tasks {
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         if let Some(executor) = self.0.upgrade() {
-            executor.spawn(task).detach();
+            // Boxed, so that the executor's code is compiled once for all tasks.
+            executor.spawn(smol::future::FutureExt::boxed_local(task)).detach();
         }
     }
 }
