@@ -24,7 +24,7 @@ use skep::host::net::address;
 use skep::host::os::heap::Heap;
 use skep::model::cluster::FEATURE_LEVEL;
 
-// `cross/static_link.rs` handles glibc. Some distributions also link musl dynamically by default.
+// The build script handles glibc. Some distributions also link musl dynamically by default.
 #[cfg(all(target_env = "musl", not(target_feature = "crt-static")))]
 compile_error!(
     "skep runs inside containers and must be linked statically: set \

@@ -57,6 +57,7 @@ const CLI_LAYERS: &[&str] = &[
     "client",
     "parse",
     "manual",
+    "embedded",
     "hooks",
     "json",
     "text",

@@ -1,30 +1,32 @@
 //! The manual in `src/docs/`, embedded so that `skep help TOPIC` works offline.
 
+use crate::cli::embedded::{Embedded, embed};
+
 /// One page of the manual.
 #[derive(Debug)]
 pub struct Page {
     /// The file name without `.md`.
     pub topic: &'static str,
     /// The Markdown source, which is printed unchanged.
-    pub text: &'static str,
+    pub(crate) source: Embedded,
 }
 
 impl Page {
     /// The heading on the first line.
     #[must_use]
-    pub(crate) fn title(&self) -> &'static str {
-        self.text.lines().next().unwrap_or("").trim_start_matches("# ")
+    pub(crate) fn title(&self) -> &str {
+        self.source.text().lines().next().unwrap_or("").trim_start_matches("# ")
     }
 }
 
 macro_rules! page {
     ($topic:literal) => {
-        Page { topic: $topic, text: include_str!(concat!("../docs/", $topic, ".md")) }
+        Page { topic: $topic, source: embed!("manual/", $topic, ".md") }
     };
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: &[Page] = &[
+pub(crate) static PAGES: [Page; 22] = [
     page!("install"),
     page!("clusters"),
     page!("backup"),

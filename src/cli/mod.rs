@@ -9,6 +9,7 @@ pub mod commands;
 pub mod context;
 pub mod credentials;
 mod defaults;
+mod embedded;
 pub mod error;
 mod hooks;
 pub(crate) mod input;

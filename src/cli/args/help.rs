@@ -13,7 +13,7 @@ pub(crate) fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
         EarlyExit::Help(context) | EarlyExit::MissingSubcommand(context) => {
             (render(context, columns), 0)
         }
-        EarlyExit::Topic(page) => (page.text.to_owned(), 0),
+        EarlyExit::Topic(page) => (page.source.text().to_owned(), 0),
         EarlyExit::UnknownTopic(name, suggestion) => {
             let suggestion = suggestion
                 .map(|suggestion| format!("Did you mean '{suggestion}'?\n"))
@@ -74,7 +74,7 @@ pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
         out += &format!("  {}\n", names.join(", "));
         out.push_str("\nManual topics:\n");
         let name_width = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);
-        for page in PAGES {
+        for page in &PAGES {
             out += &format!("  {:name_width$}  {}\n", page.topic, page.title());
         }
     }

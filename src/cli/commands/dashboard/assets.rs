@@ -1,13 +1,15 @@
 //! The files of the page, embedded in the binary.
 
+use crate::cli::embedded::{Embedded, embed};
+
 macro_rules! asset {
     ($name:literal, $content_type:literal) => {
-        ($name, $content_type, include_str!(concat!("page/", $name)))
+        ($name, $content_type, embed!("dashboard/", $name))
     };
 }
 
 /// Name, content type and content. `types.js` holds only JSDoc types, which browsers never load.
-const ASSETS: [(&str, &str, &str); 12] = [
+static ASSETS: [(&str, &str, Embedded); 12] = [
     asset!("index.html", "text/html"),
     asset!("style.css", "text/css"),
     asset!("icon.svg", "image/svg+xml"),
@@ -25,5 +27,5 @@ const ASSETS: [(&str, &str, &str); 12] = [
 /// The content type and content of a file. The empty name means the page itself.
 pub(super) fn find(name: &str) -> Option<(&'static str, &'static str)> {
     let name = if name.is_empty() { "index.html" } else { name };
-    ASSETS.iter().find(|asset| asset.0 == name).map(|asset| (asset.1, asset.2))
+    ASSETS.iter().find(|asset| asset.0 == name).map(|asset| (asset.1, asset.2.text()))
 }

@@ -1,19 +1,12 @@
-//! Build script: links the `skep` binary statically when `crt-static` is not set.
+//! Links the `skep` binary statically when `crt-static` is not set.
 //!
 //! The binary runs inside containers that have no C library, as `skep/hello` and for `--init`.
 //! `.cargo/config.toml` sets `crt-static`, but `cargo install --git` ignores that file, `RUSTFLAGS`
 //! overrides it, and a manifest cannot set target features. rustc then asks the linker for shared
-//! libraries. This script puts linker scripts with their names first on the search path, and each
+//! libraries. This module puts linker scripts with their names first on the search path, and each
 //! one redirects to the static archives.
 
-#![expect(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::print_stdout,
-    reason = "a build script uses the environment, files and stdout to communicate with cargo"
-)]
-
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::{env, fs, io};
 
@@ -24,8 +17,7 @@ const SHARED: [&str; 7] = ["gcc_s", "util", "rt", "pthread", "m", "dl", "c"];
 const LINKER_SCRIPT: &str = "GROUP ( -l:libutil.a -l:librt.a -l:libpthread.a -l:libm.a -l:libdl.a \
                              -l:libc.a -l:libgcc_eh.a -l:libgcc.a )\n";
 
-fn main() -> io::Result<()> {
-    println!("cargo::rerun-if-changed=cross/static_link.rs");
+pub(crate) fn configure(out: &Path) -> io::Result<()> {
     let var = |name| env::var(name).unwrap_or_default();
     let is_static = var("CARGO_CFG_TARGET_FEATURE").split(',').any(|name| name == "crt-static");
     if is_static || var("CARGO_CFG_TARGET_ENV") != "gnu" {
@@ -38,7 +30,6 @@ fn main() -> io::Result<()> {
         );
         return Ok(());
     }
-    let out = PathBuf::from(var("OUT_DIR"));
     for name in SHARED {
         fs::write(out.join(format!("lib{name}.so")), LINKER_SCRIPT)?;
     }

@@ -1,0 +1,21 @@
+//! Cargo's build script for the `skep` package.
+
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::print_stdout,
+    reason = "a build script uses the environment, files and stdout to communicate with cargo"
+)]
+
+mod compress;
+mod static_link;
+
+use std::path::PathBuf;
+use std::{env, io};
+
+fn main() -> io::Result<()> {
+    let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
+    compress::directory("src/docs", &out.join("manual"))?;
+    compress::directory("src/cli/commands/dashboard/page", &out.join("dashboard"))?;
+    static_link::configure(&out)
+}
