@@ -18,22 +18,22 @@ case ${1:-} in
 esac
 need_root tests/demo.sh
 if [ "${1:-}" = --clean ]; then
-  # Whoever has shown the demo has built it.
-  skep=$(ls -t target/*/release/skep 2>/dev/null | head -n 1) || skep=
+  # Reuses the binary that started the demo.
+  skep=$(ls -t target/*/demo/skep 2>/dev/null | head -n 1) || skep=
   [ -z "$skep" ] || exec "$skep" demo --clean
 fi
 trap give_back EXIT
 need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc
 need_rust
 say "building (some minutes the first time)"
-cargo build --release --quiet --bin skep
-skep=$(built_skep release)
+cargo build --profile demo --quiet --bin skep
+skep=$(built_skep demo)
 
 if [ "${1:-}" = --clean ]; then
   exec "$skep" demo --clean
 fi
 "$skep" demo
 say
-say "Here the program is $skep; where the text above says skep, write that, or install it:"
-say "  sudo install -m 755 ${skep@Q} /usr/local/bin/skep"
+say "In the commands above, replace skep with ${skep@Q}"
+say "That binary is not optimised. To install skep, follow the Install section of README.md."
 say "Remove the machines: sudo tests/demo.sh --clean"

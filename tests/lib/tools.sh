@@ -92,7 +92,7 @@ need_rust() {
   rust_is_new_enough || die "a Rust toolchain of $(rust_version_wanted) or newer is needed (https://rustup.rs)"
 }
 
-# Prints the path of the binary that cargo builds for this machine. $1 is debug or release.
+# Prints the path of the binary that cargo builds for this machine. $1 is debug, demo or release.
 built_skep() { echo "${CARGO_TARGET_DIR:-$top/target}/$(rustc --print host-tuple)/$1/skep"; }
 
 # Unpacks a package of Debian's. It is not installed: its engine must not be started.
