@@ -76,11 +76,6 @@ impl Client {
         Self { current: None, timer_generation: number * 1_000_000, hint: None, pause }
     }
 
-    /// The client that performs volume moves.
-    pub(crate) const fn coordinator() -> Self {
-        Self { current: None, timer_generation: 0, hint: None, pause: Span::from_millis(400) }
-    }
-
     /// The user of the scenario with accidents.
     pub(crate) const fn data_user() -> Self {
         Self { current: None, timer_generation: 0, hint: None, pause: Span::from_secs(4) }
@@ -279,9 +274,6 @@ impl World {
                 // history.
                 self.responses.min_index =
                     self.responses.min_index.max(index.min(self.reference.len()));
-                if self.is_coordinator(client) {
-                    self.coordinate(&view);
-                }
                 None
             }
             Ok(Reply::Created { .. } | Reply::Done) => None,

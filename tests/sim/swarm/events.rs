@@ -62,6 +62,9 @@ impl World {
             }
             Event::Client(client, turn) => self.client_step(client, turn),
             Event::QuorumLoss(step) => self.quorum_loss_step(step),
+            Event::MoveOperation(machine, incarnation, operation) => {
+                self.perform_move_operation(machine, incarnation, &operation)
+            }
             Event::AccidentTick => self.accident_tick(),
             Event::Restart(machine) => {
                 if !self.machines[machine].is_up() && !self.must_stay_down(machine) {
@@ -126,6 +129,7 @@ impl World {
             MachineEvent::RenewalRequest(caller) => self.issue_renewal(machine, caller),
             MachineEvent::Renewed(credentials) => self.complete_renewal(machine, *credentials),
             MachineEvent::StorageJobDone => self.finish_storage_job(machine),
+            MachineEvent::Move(input) => self.deliver_move_input(machine, *input),
             MachineEvent::PersistClaims => self.persist_claims(machine),
             MachineEvent::Describe => self.send_description(machine),
             MachineEvent::LocalStateRequest(request) => self.report_local_state(machine, request),

@@ -42,6 +42,7 @@ use skep::logic::manager::io as mio;
 use skep::logic::node::io::{CommandResult, Input};
 use skep::logic::raft::io::{Message, Ticket, Write};
 use skep::logic::restore::ReturningNode;
+use skep::logic::volume_moves;
 use skep::logic::worker::io as wio;
 
 use self::certificates::Credentials;
@@ -135,6 +136,7 @@ pub(super) enum MachineEvent {
     Renewed(Box<Credentials>),
     StorageJobDone,
     PersistClaims,
+    Move(Box<volume_moves::io::Input>),
     /// The host's volumes may have changed.
     Describe,
     LocalStateRequest(local_state::LocalStateRequest),
@@ -161,6 +163,8 @@ pub(super) enum Event {
     RestoreNetwork,
     QuorumLoss(quorum_loss::Step),
     AccidentTick,
+    /// An operation that this process has started takes effect, even if the process has ended.
+    MoveOperation(usize, u64, Box<volume_moves::io::Operation>),
     FreeDiskSpace(usize),
     RestoreDiskSpeed(usize),
 }
@@ -322,7 +326,6 @@ impl World {
         if scenario.accidents {
             clients = vec![Client::data_user()];
         }
-        clients.extend(scenario.moves.then(Client::coordinator));
         let mut world = Self {
             options: options.clone(),
             rng,

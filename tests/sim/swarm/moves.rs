@@ -1,23 +1,25 @@
-//! Volume moves: a client that acts as the coordinator. [`super::transfers`] copies the data.
+//! Volume moves: performs the operations of the leaders' coordinators, with delays and failures.
+//! [`super::transfers`] copies the data.
 //!
-//! The coordinator works on views that may be outdated, as a deposed leader does. The model has no
-//! fence on the source, so the managers alone must keep writers away from a verified copy.
+//! A request can take effect after its leader has crashed or was deposed. The model has no fence on
+//! the source, so the managers alone must keep writers away from a verified copy.
 //! [`super::volumes`] checks that each writer runs on the node with the authoritative copy.
 
-use skep::base::collections::BTreeSet;
+use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::NodeId;
-use skep::logic::manager::io::{Command, View};
-use skep::logic::volume_moves::{Step, next_step};
+use skep::logic::manager::io::Command;
+use skep::logic::node;
+use skep::logic::volume_moves::io::{Action, Failure, Input, Operation};
 use skep::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
-use super::World;
-use super::transfers::TransferError;
+use super::{Event, MachineEvent, World};
+use crate::trace::trace;
 
-/// The state of the coordinator and of the copies, by move id.
+/// The state of the operations and of the copies, by move id.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
-    /// The coordinator's next command.
-    next: Option<MoveCommand>,
+    /// Whether each running operation is cancelled, by host, incarnation and move.
+    running: BTreeMap<(usize, u64, u64), bool>,
     /// The target has a final copy, and no container has used the source since.
     verified: BTreeSet<u64>,
     /// The target's copy has become the authoritative one.
@@ -27,10 +29,6 @@ pub(super) struct Moves {
 }
 
 impl World {
-    pub(super) fn is_coordinator(&self, client: usize) -> bool {
-        self.scenario.moves && client == self.clients.len() - 1
-    }
-
     pub(super) fn has_unfinished_moves(&self) -> bool {
         self.reference.store.volume_moves().iter().any(|it| !it.phase.is_finished())
     }
@@ -49,36 +47,92 @@ impl World {
         Some(Command::MoveVolume(MoveCommand::Start { volume, from: None, to }))
     }
 
-    /// The coordinator alternates between reading the store and reporting a step.
-    pub(super) fn coordinator_command(&mut self) -> Option<Command> {
-        let next = self.moves.next.take().map(Command::MoveVolume);
-        next.or_else(|| self.has_unfinished_moves().then_some(Command::Read))
+    pub(super) fn start_move_operation(&mut self, leader: usize, operation: Operation) {
+        trace!(self.now, "{leader} starts {operation:?}");
+        let (id, incarnation) = (operation.id, self.machines[leader].incarnation);
+        let is_first = self.moves.running.insert((leader, incarnation, id), false).is_none();
+        assert!(is_first, "invariant_a_move_has_one_operation: {operation:?}");
+        // A slow operation outlasts an election.
+        let is_slow = self.faults_enabled && self.rng.one_in(8);
+        let delay = self.random_delay(if is_slow { 8_000 } else { 300 });
+        match self.check_connections(leader, &operation) {
+            Ok(()) => {
+                self.schedule(delay, Event::MoveOperation(leader, incarnation, Box::new(operation)))
+            }
+            result => self.schedule_on(
+                leader,
+                delay,
+                MachineEvent::Move(Box::new(Input::Finished { id, result })),
+            ),
+        }
     }
 
-    /// Takes the next step of one move.
-    pub(super) fn coordinate(&mut self, view: &View) {
-        let moves = view.volume_moves.iter().filter(|it| !it.phase.is_finished());
-        let Some(current) = self.pick(&moves.collect::<Vec<_>>()) else { return };
-        let (id, phase) = (current.id, current.phase);
-        // A full disk or an expired retry limit.
-        let fails = self.faults_enabled && self.rng.one_in(12);
-        // A stale store may wait for a copy that has moved on, until the retry limit ends the move.
-        let expires = fails || (self.scenario.accidents && self.rng.one_in(100));
-        let abort = |error| Some(MoveCommand::Abort { id, phase, error });
-        self.moves.next = match next_step(view, current) {
-            Step::Abort(reason) => abort(reason),
-            Step::Retry(reason) | Step::WaitUpTo(reason, _) if expires => abort(reason),
-            Step::Work if fails => abort("no space left on device".to_owned()),
-            Step::Work => match self.transfer(current) {
-                Ok(()) => {
-                    self.moves.verified.extend((phase == Phase::Stopping).then_some(id));
-                    Some(MoveCommand::Advance { id, phase })
-                }
-                Err(TransferError::Refused(reason)) => abort(reason.to_owned()),
-                Err(TransferError::Later) => None,
-            },
-            Step::Retry(_) | Step::Wait(_) | Step::WaitUpTo(..) => None,
+    pub(super) fn cancel_move_operation(&mut self, leader: usize, id: u64) {
+        let key = (leader, self.machines[leader].incarnation, id);
+        *self.moves.running.get_mut(&key).expect("only a running operation is cancelled") = true;
+    }
+
+    /// Lets an operation take effect, and sends the result to the process that started it.
+    pub(super) fn perform_move_operation(
+        &mut self,
+        leader: usize,
+        incarnation: u64,
+        operation: &Operation,
+    ) {
+        let (id, it) = (operation.id, &self.machines[leader]);
+        let is_alive = it.is_up() && it.incarnation == incarnation;
+        let is_late = !is_alive || self.moves.running[&(leader, incarnation, id)];
+        let connected = self.check_connections(leader, operation);
+        // A copy passes through the leader, which may notice the cancellation in time.
+        let is_copy = matches!(operation.action, Action::Copy { .. });
+        let result =
+            if is_copy && (!is_alive || connected.is_err() || (is_late && self.rng.one_in(2))) {
+                Err(Failure::Interrupted)
+            } else if self.faults_enabled && self.rng.one_in(14) {
+                Err(Failure::Refused(operation.to, "no space left on device".to_owned()))
+            } else {
+                self.transfer(operation)
+            };
+        trace!(self.now, "{leader} ends {operation:?}: {result:?}");
+        if result.is_ok() && is_late {
+            self.count("late operations of volume moves");
+        }
+        if result.is_ok() && matches!(operation.action, Action::Copy { is_final: true, .. }) {
+            self.moves.verified.insert(id);
+        }
+        let is_lost = self.faults_enabled && self.rng.one_in(12);
+        let result =
+            if is_lost { Err(Failure::Disconnected(operation.to)) } else { connected.and(result) };
+        let progress =
+            (is_copy && result.is_ok()).then_some(Input::Progress { id, done: 1, total: 1 });
+        let delay = self.random_delay(5);
+        for input in progress.into_iter().chain([Input::Finished { id, result }]) {
+            self.schedule(
+                delay,
+                Event::Machine(leader, incarnation, MachineEvent::Move(Box::new(input))),
+            );
+        }
+    }
+
+    pub(super) fn deliver_move_input(&mut self, leader: usize, input: Input) {
+        if let Input::Finished { id, .. } = input {
+            self.moves.running.remove(&(leader, self.machines[leader].incarnation, id));
+        }
+        self.feed(leader, node::io::Input::Move(input));
+    }
+
+    fn check_connections(&self, leader: usize, operation: &Operation) -> Result<(), Failure> {
+        let nodes = match operation.action {
+            Action::Probe | Action::Copy { .. } => vec![operation.to, operation.from],
+            Action::Prefetch { .. } | Action::Publish { .. } => vec![operation.to],
+            Action::RemoveSource { .. } => vec![operation.from],
+            Action::Abort { node, .. } => vec![node],
         };
+        nodes.into_iter().try_for_each(|node| {
+            let host = self.transfer_host(node)?;
+            let is_connected = self.net.can_reach(leader, host) && self.net.can_reach(host, leader);
+            (host == leader || is_connected).then_some(()).ok_or(Failure::Disconnected(node))
+        })
     }
 
     /// Follows the committed moves.
@@ -121,7 +175,8 @@ impl World {
             moves.iter().filter(move |it| is_published(it) == wanted).map(|it| it.id)
         };
         let (switched, resumed) = (ids(true).collect(), ids(false).collect());
-        self.moves = Moves { switched, resumed, ..Moves::default() };
+        (self.moves.switched, self.moves.resumed) = (switched, resumed);
+        self.moves.verified.clear();
     }
 }
 

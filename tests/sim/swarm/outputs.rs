@@ -128,7 +128,8 @@ impl World {
             Output::Security(SecurityOutput::Roots(roots)) => it.set_roots(&roots),
             Output::Security(SecurityOutput::GossipKeys(keys)) => it.gossip_keys = keys,
             Output::Security(SecurityOutput::RenewCertificate) => self.request_renewal(machine),
-            Output::StartMoveOperation(_) | Output::CancelMoveOperation(_) => {}
+            Output::StartMoveOperation(operation) => self.start_move_operation(machine, operation),
+            Output::CancelMoveOperation(id) => self.cancel_move_operation(machine, id),
             Output::Stopped => {
                 let downtime = it.process.downtime.expect("the daemon is stopping");
                 self.crash(machine, false, downtime);

@@ -1,45 +1,47 @@
-//! The work that the phases of a volume move do on the two hosts' [volumes](super::volume_disk).
+//! What the operations of a volume move do to the hosts' [volumes](super::volume_disk). The hosts
+//! refuse the same requests as `host::runtime::volume::transfer`.
 
+use skep::base::id::NodeId;
+use skep::logic::volume_moves::io::{Action, Failure, Operation};
 use skep::model::volume_copy::Stamp;
-use skep::model::volume_move::{Phase, VolumeMove};
+use skep::model::volume_move::VolumeMove;
 
 use super::World;
 use super::volume_disk::{Transfer, VolumeDisk};
 
-/// Why the work of a phase was not done.
-pub(super) enum TransferError {
-    /// A host is down, or a container still uses the source.
-    Later,
-    Refused(&'static str),
-}
+type Refusable<T = ()> = Result<T, &'static str>;
 
 fn transfer_of<'a>(disk: &'a VolumeDisk, name: &str, id: u64) -> Option<&'a Transfer> {
     disk.transfers.get(name).filter(|(other, _)| *other == id).map(|(_, it)| it)
 }
 
 impl World {
-    pub(super) fn transfer(&mut self, current: &VolumeMove) -> Result<(), TransferError> {
-        let up = |node| self.machine_index(node).filter(|it| self.machines[*it].is_up());
-        let (source, target) = (up(current.from), up(current.to).ok_or(TransferError::Later)?);
+    pub(super) fn transfer(&mut self, operation: &Operation) -> Result<(), Failure> {
+        let Operation { id, from, to, ref action } = *operation;
+        let node = match action {
+            Action::RemoveSource { .. } => from,
+            Action::Abort { node, .. } => *node,
+            _ => to,
+        };
+        let host = self.transfer_host(node)?;
+        let result = match action {
+            Action::Prefetch { .. } | Action::Probe => Ok(()),
+            Action::Copy { volume, is_final } => {
+                self.copy((self.transfer_host(from)?, host), volume, id, *is_final)
+            }
+            Action::Publish { volume } => self.publish(host, volume, id),
+            Action::RemoveSource { volume } => self.remove_source(host, volume, id),
+            Action::Abort { volume, .. } => self.abort_transfer(host, volume, id),
+        };
+        self.on_volumes_changed(host);
+        result.map_err(|reason| Failure::Refused(node, reason.to_owned()))
+    }
+
+    /// The host that serves the node's transfers.
+    pub(super) fn transfer_host(&self, node: NodeId) -> Result<usize, Failure> {
         // Replacing a disk takes longer than marking its node as Down, which then needs a session.
-        let (source, id) = (source.filter(|it| !self.runs_old_image(*it)), current.id);
-        let result = current.volumes.iter().try_for_each(|name| match current.phase {
-            Phase::Copying => self.check_copy(source.ok_or(TransferError::Later)?, target, name),
-            Phase::Stopping => {
-                self.copy_final(source.ok_or(TransferError::Later)?, target, name, id)
-            }
-            Phase::Committed => self.publish(target, name, id),
-            Phase::Published => self.remove_source(source.ok_or(TransferError::Later)?, name, id),
-            Phase::Aborting | Phase::Completed | Phase::Failed => {
-                for machine in source.into_iter().chain([target]) {
-                    let transfers = &mut self.machines[machine].runtime.volumes.transfers;
-                    transfers.retain(|_, (other, it)| *other != id || *it == Transfer::Published);
-                }
-                Ok(())
-            }
-        });
-        source.into_iter().chain([target]).for_each(|machine| self.on_volumes_changed(machine));
-        result
+        let serves = |it: &usize| self.machines[*it].is_up() && !self.runs_old_image(*it);
+        self.machine_index(node).filter(serves).ok_or(Failure::Disconnected(node))
     }
 
     /// Whether the source still has the volume, or the target has received it and can publish it.
@@ -48,67 +50,100 @@ impl World {
         let moved = Stamp::of_move(current.id, name).id;
         let has_other = self.copy_on(current.to, name).is_some_and(|it| it.stamp.id != moved);
         self.copy_on(current.from, name).is_some()
-            || (!has_other && target.is_some_and(|it| transfer_of(it, name, current.id).is_some()))
+            || (!has_other
+                && target.is_some_and(|it| {
+                    matches!(
+                        transfer_of(it, name, current.id),
+                        Some(Transfer::Staged(_) | Transfer::Published)
+                    )
+                }))
     }
 
-    fn check_copy(&self, source: usize, target: usize, name: &str) -> Result<(), TransferError> {
-        if !self.machines[source].runtime.volumes.copies.contains_key(name) {
-            return Err(TransferError::Refused("no such volume"));
+    fn transfer_state(&self, host: usize, name: &str, id: u64) -> Refusable<Option<Transfer>> {
+        let disk = &self.machines[host].runtime.volumes;
+        if disk.transfers.get(name).is_some_and(|(latest, _)| *latest > id) {
+            return Err("a later move of this volume has started");
         }
-        self.check_name_is_free(target, name)
+        Ok(transfer_of(disk, name, id).cloned())
     }
 
-    fn check_name_is_free(&self, target: usize, name: &str) -> Result<(), TransferError> {
+    fn set_transfer_state(&mut self, host: usize, name: &str, id: u64, state: Transfer) {
+        self.machines[host].runtime.volumes.transfers.insert(name.to_owned(), (id, state));
+    }
+
+    fn check_name_is_free(&self, target: usize, name: &str) -> Refusable {
         let runtime = &self.machines[target].runtime;
         let has_content = runtime.volumes.copies.get(name).is_some_and(|it| !it.content.is_empty());
         if has_content || runtime.uses_volume(name) {
-            return Err(TransferError::Refused("a volume of that name already exists"));
+            return Err("a volume of that name already exists");
         }
         Ok(())
     }
 
-    fn copy_final(
+    fn copy(
         &mut self,
-        source: usize,
-        target: usize,
+        (source, target): (usize, usize),
         name: &str,
         id: u64,
-    ) -> Result<(), TransferError> {
-        self.check_copy(source, target, name)?;
-        let runtime = &mut self.machines[source].runtime;
-        if runtime.uses_volume(name) {
-            return Err(TransferError::Later);
+        is_final: bool,
+    ) -> Refusable {
+        let runtime = &self.machines[source].runtime;
+        let content = runtime.volumes.copies.get(name).ok_or("no such volume")?.content.clone();
+        let was_frozen = match self.transfer_state(source, name, id)? {
+            Some(Transfer::Frozen) => true,
+            None | Some(Transfer::Copying) if is_final && runtime.uses_volume(name) => {
+                return Err("a container uses the volume");
+            }
+            None | Some(Transfer::Copying) => false,
+            Some(_) => return Err("this move has already ended"),
+        };
+        let state = if was_frozen || is_final { Transfer::Frozen } else { Transfer::Copying };
+        self.set_transfer_state(source, name, id, state);
+        match self.transfer_state(target, name, id)? {
+            Some(Transfer::Staged(staged)) if was_frozen && staged == content => return Ok(()),
+            Some(Transfer::Published) => return Ok(()),
+            None | Some(Transfer::Copying | Transfer::Staged(_)) => {}
+            Some(_) => return Err("this move has already ended"),
         }
-        runtime.volumes.transfers.insert(name.to_owned(), (id, Transfer::Frozen));
-        let staged = Transfer::Staged(runtime.volumes.copies[name].content.clone());
-        self.machines[target].runtime.volumes.transfers.insert(name.to_owned(), (id, staged));
+        self.check_name_is_free(target, name)?;
+        let state = if is_final { Transfer::Staged(content) } else { Transfer::Copying };
+        self.set_transfer_state(target, name, id, state);
         Ok(())
     }
 
-    fn publish(&mut self, target: usize, name: &str, id: u64) -> Result<(), TransferError> {
-        let content = match transfer_of(&self.machines[target].runtime.volumes, name, id) {
-            Some(Transfer::Staged(content)) => content.clone(),
+    fn publish(&mut self, target: usize, name: &str, id: u64) -> Refusable {
+        let content = match self.transfer_state(target, name, id)? {
+            Some(Transfer::Staged(content)) => content,
             Some(Transfer::Published) => return Ok(()),
-            Some(Transfer::Frozen) | None => {
-                return Err(TransferError::Refused("there is no verified copy of the volume"));
-            }
+            _ => return Err("there is no verified copy of the volume"),
         };
         self.check_name_is_free(target, name)?;
         let disk = &mut self.machines[target].runtime.volumes;
         disk.copies.remove(name);
         disk.get_or_create(name, Stamp::of_move(id, name).id).content = content;
-        disk.transfers.insert(name.to_owned(), (id, Transfer::Published));
+        self.set_transfer_state(target, name, id, Transfer::Published);
         Ok(())
     }
 
-    fn remove_source(&mut self, source: usize, name: &str, id: u64) -> Result<(), TransferError> {
-        let disk = &mut self.machines[source].runtime.volumes;
-        if disk.copies.contains_key(name) && transfer_of(disk, name, id) != Some(&Transfer::Frozen)
-        {
-            return Err(TransferError::Refused("the volume may have changed after it was copied"));
+    fn remove_source(&mut self, source: usize, name: &str, id: u64) -> Refusable {
+        let state = self.transfer_state(source, name, id)?;
+        let copies = &mut self.machines[source].runtime.volumes.copies;
+        if state == Some(Transfer::Frozen) {
+            copies.remove(name);
+            self.set_transfer_state(source, name, id, Transfer::Removed);
+        } else if state != Some(Transfer::Removed) && copies.contains_key(name) {
+            return Err("the volume may have changed after it was copied");
         }
-        disk.copies.remove(name);
-        disk.transfers.retain(|other, (other_id, _)| (other.as_str(), *other_id) != (name, id));
+        Ok(())
+    }
+
+    fn abort_transfer(&mut self, host: usize, name: &str, id: u64) -> Refusable {
+        if let Some(Transfer::Published | Transfer::Removed) =
+            self.transfer_state(host, name, id)?
+        {
+            return Err("the move is already complete");
+        }
+        self.set_transfer_state(host, name, id, Transfer::Aborted);
         Ok(())
     }
 }

@@ -25,11 +25,14 @@ pub(crate) struct VolumeCopy {
 /// A host's part in the latest move of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Transfer {
+    Copying,
     /// On the source: no container has used the volume since the final copy.
     Frozen,
     /// On the target: the final copy, which is not a volume yet.
     Staged(Vec<DataWrite>),
     Published,
+    Removed,
+    Aborted,
 }
 
 #[derive(Clone, Debug, Default)]

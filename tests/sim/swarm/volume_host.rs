@@ -42,7 +42,9 @@ impl World {
         } else if let Outcome::Prepared { .. } = outcome {
             volumes.get_or_create(&name, serial);
         } else if let Outcome::Started { .. } = outcome {
-            volumes.transfers.retain(|other, (_, it)| *other != name || *it != Transfer::Frozen);
+            if let Some((_, state @ Transfer::Frozen)) = volumes.transfers.get_mut(&name) {
+                *state = Transfer::Copying;
+            }
             let write = DataWrite { serial, definition };
             volumes.get_or_create(&name, serial).content.push(write);
             if self.scenario.accidents {

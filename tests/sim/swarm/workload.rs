@@ -50,9 +50,6 @@ impl World {
 
     /// Picks a client's next command.
     pub(super) fn next_command(&mut self, client: usize) -> Option<Command> {
-        if self.is_coordinator(client) {
-            return self.coordinator_command();
-        }
         if !self.faults_enabled {
             return self.cleanup_command(client);
         }
