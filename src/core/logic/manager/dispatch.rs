@@ -22,6 +22,7 @@ use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume;
 use crate::model::volume_copy::{self, Claims};
+use crate::model::volume_move::{self, Phase};
 
 /// What has been sent to one worker.
 #[derive(Debug, Default)]
@@ -47,7 +48,7 @@ pub(super) struct Dispatch {
     /// Some session has a pending update. When false, a step's cost does not depend on the number
     /// of workers.
     has_pending: bool,
-    /// A volume record may have changed since the last flush.
+    /// A volume record or a move may have changed since the last flush.
     has_changed_claims: bool,
     /// The epoch of the last assignments sent.
     epoch: u64,
@@ -122,7 +123,8 @@ impl Dispatch {
             None => {}
         }
         let changes_claims = match effect {
-            Effect::Resource(resource) => resource.kind == volume::RESOURCE_KIND,
+            Effect::Resource(resource) => [volume::RESOURCE_KIND, volume_move::RESOURCE_KIND]
+                .contains(&resource.kind.as_str()),
             other => matches!(other, Effect::Remove(ObjectId::Resource(_))),
         };
         self.has_changed_claims |= changes_claims;
@@ -223,6 +225,15 @@ fn claims_by_node(store: &Store) -> BTreeMap<NodeId, Claims> {
     for (name, record) in store.volumes() {
         for (node, copy) in record.copies.iter().filter(|(node, _)| record.is_claimed_on(**node)) {
             all.entry(*node).or_default().insert(name.clone(), *copy);
+        }
+    }
+    // The target of a move gets its generation only once tasks may use its copy. An earlier abort
+    // gives that generation to the source, and two copies with it would look like a lost switch.
+    for current in store.volume_moves().iter().filter(|it| it.phase == Phase::Committed) {
+        for name in &current.volumes {
+            if let Some(copy) = all.get_mut(&current.to).and_then(|claims| claims.get_mut(name)) {
+                copy.generation = copy.stamp.generation;
+            }
         }
     }
     all
