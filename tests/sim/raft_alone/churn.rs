@@ -48,6 +48,10 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     world.stop_faults();
     world.run_until(world.now + Span::from_secs(8));
     world.client_stopped = true;
+    // A restarted member learns how much of its log is valid from the next append.
+    if let Some(leader) = world.leader() {
+        world.propose(leader);
+    }
     world.run_until(world.now + Span::from_secs(4));
     world.check_members_caught_up();
     RunStats { span: Span(world.now.0), counts: world.counts }
@@ -75,7 +79,7 @@ impl World {
                 self.net.add_partition(self.last_partition_id, partition);
                 self.schedule(span, Event::Heal(self.last_partition_id));
             }
-            4 | 5 if self.nodes[node].raft.is_some() => self.save_snapshot(node),
+            4 | 5 => self.save_snapshot(node),
             6 => leaders.into_iter().for_each(|leader| self.transfer(leader)),
             7..=9 => {
                 let change = match self.rng.below(8) {

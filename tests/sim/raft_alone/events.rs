@@ -122,6 +122,7 @@ impl World {
         invariant_term_is_durable(&message, &self.nodes[node].disk);
         invariant_messages_are_bounded(&message);
         if let Body::Append { previous_term, entries, .. } = &message.body {
+            self.checker.invariant_one_leader_per_term(message.term, from);
             self.checker.invariant_log_matching(*previous_term, entries);
         }
         let Some(target) = self.nodes.iter().position(|other| other.id == to) else { return };
@@ -160,6 +161,11 @@ impl World {
     pub(super) fn save_snapshot(&mut self, node: usize) {
         let padding = if self.rng.one_in(8) { 700_000 } else { 100 };
         let member = &mut self.nodes[node];
+        // Like the manager, a member saves only a snapshot whose last entry is on its disk.
+        if member.raft.is_none() || !member.disk.contains(member.applied.index, member.applied.term)
+        {
+            return;
+        }
         member.saving = true;
         if member.disk.push(Job::Save(member.applied.snapshot(padding))) {
             self.start_disk(node);

@@ -267,7 +267,15 @@ impl World {
             }
             Output::BecameLeader { term, index } => {
                 trace!(self.now, "{node} leads term {term} from {index}");
-                self.checker.invariant_one_leader_per_term(term, id);
+                // A sole voter leads before its term is durable, so a crash can free that term.
+                // `send` records it with its first append.
+                if !self.nodes[node]
+                    .raft
+                    .as_ref()
+                    .is_some_and(|raft| raft.members().is_sole_voter(id))
+                {
+                    self.checker.invariant_one_leader_per_term(term, id);
+                }
                 let last = self.nodes[node].raft.as_ref().map_or(0, |raft| raft.last_index());
                 self.checker.invariant_leader_completeness(term, last);
                 self.nodes[node].is_leader = true;
