@@ -312,6 +312,7 @@ impl Raft {
         self.finish_epoch_change();
         match &self.role {
             Role::Leader(_) if self.is_only_voter() => {
+                self.fail_reads(out);
                 self.role = Role::Follower;
                 self.lead_as_sole_voter(now, out);
             }

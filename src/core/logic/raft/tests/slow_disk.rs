@@ -1,8 +1,8 @@
-//! Tests of backlog limits when the leader's disk or a follower stalls.
+//! Tests of a leader whose disk stalls or fails, or whose follower stalls.
 
 use super::cluster::TestCluster;
 use super::member::id;
-use crate::logic::raft::io::Body;
+use crate::logic::raft::io::{Body, Input, Output};
 
 #[test]
 fn leader_with_stalled_disk_bounds_its_backlog() {
@@ -36,4 +36,15 @@ fn bytes_in_flight_to_an_unresponsive_follower_are_bounded() {
     });
     // The 1 MiB limit, plus the entry that crosses it.
     assert_eq!(bytes.sum::<usize>(), 1_100_000);
+}
+
+#[test]
+fn pending_reads_fail_when_a_failed_write_undoes_a_promotion() {
+    let script = "fresh 1,bootstrap 1,persist 1,fresh 2,add 1 2,settle,tick 1,settle,tick 1,\
+                  settle,promote 1 2,read 1 7";
+    let mut cluster = TestCluster::from_commands(&script.split(',').collect::<Vec<_>>());
+    let leader = cluster.members.get_mut(&id(1)).expect("a member");
+    let ticket = leader.pending_writes[0].0;
+    let out = leader.step(cluster.now, Input::PersistFailed { ticket });
+    assert!(out.iter().any(|it| matches!(it, Output::ReadFailed { .. })), "{out:?}");
 }
