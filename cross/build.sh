@@ -6,8 +6,7 @@
 # Leaves in dist/: skep-VERSION-TARGET, its .tar.gz and .deb, install.sh and SHA256SUMS (cross/package.sh); files of
 # an earlier run are removed. What was built is kept below target/cross, so that a second run builds only what
 # has changed; there the binaries with their symbols are, too. For the target PROVED, tests/release/processor.rs is
-# built beside them, for tests/release.sh. Works on one target at a time: about ten
-# minutes of one core for each.
+# built beside them, for tests/release.sh. Builds one target at a time.
 #
 # Compiler of C, linker and musl are zig's. The standard library is made from its source with Debian's toolchain,
 # where there is one: rustup's comes with tables for unwinding that reach all of the program, a megabyte of six.
@@ -57,7 +56,7 @@ choose_recipe() {
   local triple=$1
   unset RUSTC CARGO RUSTC_BOOTSTRAP
   # The release profile aborts, so nothing ever reads the tables: a tenth of the file.
-  std=() link=(-C force-unwind-tables=no) notices=()
+  std=() link=(-C force-unwind-tables=no) notices=() allocator=()
   need_rust
   # Debian's package of rustup and the one of the source exclude each other.
   if [ -x /usr/bin/rustup ] || ! grep -q '^ID=debian' /etc/os-release; then
@@ -77,6 +76,11 @@ choose_recipe() {
   # Without unwinding, without what prints a backtrace of a file that has no symbols, and with small sorts.
   std=(-Z build-std=std,panic_abort -Z build-std-features=optimize_for_size)
   link+=(-C link-self-contained=no)
+  # Opt-level "z" disables MIR inlining. Inlining the smallest functions leaves LLVM fewer to compile.
+  link+=(-Z inline-mir=yes -Z inline-mir-threshold=15 -Z inline-mir-hint-threshold=20 -Z inline-mir-forwarder-threshold=15)
+  # Debian's rustc uses glibc's malloc. With jemalloc and huge pages it takes a fifth less CPU time.
+  [[ $(/sbin/ldconfig -p) = *libjemalloc.so.2* ]] || apt_get libjemalloc2
+  allocator=(LD_PRELOAD=libjemalloc.so.2 MALLOC_CONF=thp:always)
   notices=(/usr/share/doc/rust*-src/copyright)
   recipe="a standard library made from the source of $("$RUSTC" --version)"
 }
@@ -90,7 +94,7 @@ remapped() {
 
 build() {
   local target=$1 triple name flags=() pair
-  local c_flags="-fno-unwind-tables -fno-asynchronous-unwind-tables"
+  local c_flags="-g0 -fno-unwind-tables -fno-asynchronous-unwind-tables"
   triple=$(triple "$target")
   name=skep-$version-$target
   choose_recipe "$triple"
@@ -101,6 +105,7 @@ build() {
     c_flags+=" -ffile-prefix-map=$pair"
   done
   flags+=(${link[@]+"${link[@]}"} -C link-arg=-pie -C "link-arg=-Wl,-z,stack-size=$((1 << 20))")
+  flags+=(-C "linker=$top/cross/linker.sh")
   # Programs for 32 bits end in 2038 but for this: the crate `libc` knows musl as it was before 1.2. The
   # standard library's own copy of it asks the environment.
   [[ $triple != arm* ]] || flags+=(--cfg=libc_unstable_musl_v1_2)
@@ -108,6 +113,7 @@ build() {
   local variable=${triple//-/_} proof=()
   [ "$target" != "${PROVED:-}" ] || proof=(--example processor)
   env "CARGO_TARGET_${variable^^}_RUSTFLAGS=${flags[*]}" "CFLAGS_$variable=$c_flags" \
+    "SKEP_LINKER_VARIABLE=CARGO_TARGET_${variable^^}_LINKER" ${allocator[@]+"${allocator[@]}"} \
     CARGO_PROFILE_RELEASE_STRIP=none CARGO_TARGET_DIR="$cache/build" \
     cargo-zigbuild zigbuild --quiet --release --locked --bin skep ${proof[@]+"${proof[@]}"} --target "$triple" ${std[@]+"${std[@]}"}
   mkdir -p "$cache/symbols" dist

@@ -12,7 +12,7 @@ setting() {
   case $1 in
     as-is) ;;
     opt-level=3) echo CARGO_PROFILE_RELEASE_OPT_LEVEL=3 ;;
-    opt-level=z) echo CARGO_PROFILE_RELEASE_OPT_LEVEL=z ;;
+    opt-level=s) echo CARGO_PROFILE_RELEASE_OPT_LEVEL=s ;;
     lto=off) echo CARGO_PROFILE_RELEASE_LTO=off ;;
     lto=thin) echo CARGO_PROFILE_RELEASE_LTO=thin ;;
     codegen-units=16) echo CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 ;;
@@ -22,7 +22,7 @@ setting() {
   esac
 }
 
-[ $# -gt 0 ] || set -- as-is opt-level=3 opt-level=z lto=off lto=thin codegen-units=16 panic=unwind strip=none
+[ $# -gt 0 ] || set -- as-is opt-level=3 opt-level=s lto=off lto=thin codegen-units=16 panic=unwind strip=none
 folder=$top/target/profile
 for variant in "$@"; do
   words=$(setting "$variant")
