@@ -78,7 +78,7 @@ choose_recipe() {
   link+=(-C link-self-contained=no)
   # Opt-level "z" disables MIR inlining. Inlining the smallest functions leaves LLVM fewer to compile.
   link+=(-Z inline-mir=yes -Z inline-mir-threshold=15 -Z inline-mir-hint-threshold=20 -Z inline-mir-forwarder-threshold=15)
-  # Debian's rustc uses glibc's malloc. With jemalloc and huge pages it takes a fifth less CPU time.
+  # Debian's rustc uses glibc's malloc. It compiles faster with jemalloc and huge pages.
   [[ $(/sbin/ldconfig -p) = *libjemalloc.so.2* ]] || apt_get libjemalloc2
   allocator=(LD_PRELOAD=libjemalloc.so.2 MALLOC_CONF=thp:always)
   notices=(/usr/share/doc/rust*-src/copyright)

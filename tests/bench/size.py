@@ -47,9 +47,11 @@ def main(path, lines="40"):
     print("%s: %d bytes are loaded" % (path, whole))
     table("sections", sections, whole, 12)
     crates, modules = collections.Counter(), collections.Counter()
+    addresses = set()  # The linker gives identical functions one address.
     for line in output("nm", "-S", "-C", "--defined-only", path).splitlines():
         found = re.match(r"\w+ (\w+) ([tTwW]) (.*)", line)
-        if found:
+        if found and line.split()[0] not in addresses:
+            addresses.add(line.split()[0])
             crate, module = owner(found[3])
             crates[crate] += int(found[1], 16)
             if module:
