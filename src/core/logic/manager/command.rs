@@ -205,9 +205,12 @@ impl Manager {
         };
         if old.spec.stopped {
             spec.stopped |= is_rollback;
-            // A start replaces the stopped tasks, whatever their restart policy.
-            spec.task.force_update =
-                old.spec.task.force_update.wrapping_add(u64::from(!spec.stopped));
+            // A start replaces the stopped tasks, whatever their restart policy. The task of an
+            // update that was rolled back may have a higher counter than the spec.
+            let current = old.spec.task.force_update;
+            let used = self.leader.planned.tasks_of_service(id).map(|it| it.spec.force_update);
+            let next = used.fold(current, u64::max).wrapping_add(1);
+            spec.task.force_update = if spec.stopped { current } else { next };
         }
         // A stop does not confirm the definition of a held service.
         if spec.stopped && !old.spec.stopped && hold_reason(old).is_some() {

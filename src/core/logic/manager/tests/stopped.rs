@@ -68,3 +68,18 @@ fn a_restart_keeps_the_rollback_target_and_never_returns_to_it() {
     harness.settle_web();
     assert_eq!(harness.active_images(), ["old"]);
 }
+
+#[test]
+fn a_start_fills_the_slot_of_a_restart_that_was_rolled_back() {
+    let mut harness = Harness::at_newest_level();
+    harness.run("create web replicas=1 image=old action=rollback");
+    harness.settle_web();
+    harness.update_service("web", |spec| spec.task.force_update += 1);
+    harness.run("reject web.1 error");
+    harness.settle_web();
+    for stopped in [true, false] {
+        harness.update_service("web", |spec| spec.stopped = stopped);
+        harness.settle_web();
+    }
+    assert_eq!(harness.active_images(), ["old"]);
+}
