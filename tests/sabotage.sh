@@ -43,8 +43,8 @@ pub fn has_bug(bug: usize) -> bool {
 EOF
 
 # Shares the target directory, so that the dependencies are not built again.
-simulator=$(cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet --profile sim -p skep-sim \
-  --test sim --no-run --message-format=json-render-diagnostics | sed -n 's|.*"executable":"\([^"]*\)".*|\1|p')
+simulator=$(cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet --config .config/gate.toml \
+  -p skep-sim --test sim --no-run --message-format=json-render-diagnostics | sed -n 's|.*"executable":"\([^"]*\)".*|\1|p')
 
 # Runs the current bug's test with these settings. Sets `found` to its first expected failure.
 finds_bug() {

@@ -448,6 +448,17 @@ fn wire_sizes(tree: &Tree) -> Vec<String> {
     violations
 }
 
+/// Finds bugs that `tests/sabotage.sh` can no longer plant, because the source has changed.
+fn planted_bugs(tree: &Tree) -> Vec<String> {
+    let text = |path| tree.get(path).map_or("", String::as_str);
+    let lines = text("tests/data/sim/sabotage.txt").lines();
+    let lines: Vec<&str> = lines.filter(|it| !it.is_empty() && !it.starts_with('#')).collect();
+    let stale = lines.chunks(6).filter(|bug| text(bug[2]).matches(bug[3]).count() != 1);
+    stale
+        .map(|bug| format!("{}: sabotage.txt needs this exactly once: {}", bug[2], bug[3]))
+        .collect()
+}
+
 type Rule = fn(&Tree) -> Vec<String>;
 
 const RULES: &[(&str, Rule)] = &[
@@ -462,6 +473,7 @@ const RULES: &[(&str, Rule)] = &[
     ("lock_file", lock_file),
     ("test_data", test_data),
     ("wire_sizes", wire_sizes),
+    ("planted_bugs", planted_bugs),
 ];
 
 #[test]

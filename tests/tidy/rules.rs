@@ -183,3 +183,14 @@ fn module_files() {
     check("module_files", &files, &expected);
     check("module_files", &[("tests/tidy.rs", ""), ("tests/tidy/rules.rs", "")], &[]);
 }
+
+#[test]
+fn planted_bugs() {
+    let list =
+        ("tests/data/sim/sabotage.txt", "# x\n\nname\nswarm\nsrc/a.rs\nold\nnew\nliveness\n");
+    check("planted_bugs", &[list, ("src/a.rs", "old")], &[]);
+    for source in ["changed", "old old"] {
+        let expected = ["src/a.rs: sabotage.txt needs this exactly once: old"];
+        check("planted_bugs", &[list, ("src/a.rs", source)], &expected);
+    }
+}
