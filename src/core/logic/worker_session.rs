@@ -61,6 +61,7 @@ pub enum LeaderMessage {
 
 /// An effect for the caller to perform, in order.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
 pub enum Output {
     /// Keep the connection that was just opened, and close the previous one.
     Accept,

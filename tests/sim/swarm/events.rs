@@ -16,6 +16,7 @@ use super::machine::random_bytes;
 use super::storage::Seal;
 use super::{Event, MachineEvent, STABLE_AFTER, World};
 use crate::faults::{ArmedCrash, Fault, count};
+use crate::net::Partition;
 use crate::trace::{self, trace};
 
 impl World {
@@ -77,21 +78,25 @@ impl World {
                 self.notify_reachable_peers();
             }
             Event::Flap(number, partition, period, times) => {
-                if times == 0 || !self.faults_enabled {
-                    return self.net.heal(number);
-                }
-                if times % 2 == 0 {
-                    self.net.add_partition(number, partition);
-                } else {
-                    self.net.heal(number);
-                }
-                self.schedule(period, Event::Flap(number, partition, period, times - 1));
+                self.flap(number, partition, period, times);
             }
             Event::RestoreNetwork => self.net.quality = self.normal_quality,
             Event::FreeDiskSpace(machine) => self.machines[machine].disk.full = false,
             Event::RestoreDiskSpeed(machine) => self.machines[machine].disk.fsync = self.fsync,
         }
         self.invariant_one_container_runs_in_a_slot();
+    }
+
+    fn flap(&mut self, number: u64, partition: Partition, period: Span, times: u64) {
+        if times == 0 || !self.faults_enabled {
+            return self.net.heal(number);
+        }
+        if times % 2 == 0 {
+            self.net.add_partition(number, partition);
+        } else {
+            self.net.heal(number);
+        }
+        self.schedule(period, Event::Flap(number, partition, period, times - 1));
     }
 
     fn handle_machine_event(&mut self, machine: usize, machine_event: MachineEvent) {

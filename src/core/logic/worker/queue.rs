@@ -13,6 +13,7 @@ use crate::model::event::Event;
 const WAITING_INPUTS_MAX: usize = 1_024;
 
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
 pub enum Input {
     Worker(io::Input),
     /// The result of [`Output::Recover`].
