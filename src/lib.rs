@@ -1,6 +1,9 @@
 #![doc = include_str!("ARCHITECTURE.md")]
 // Lint exceptions for whole top-level modules are declared only here.
 
+#[macro_use]
+extern crate skep_core;
+
 pub use skep_core::{base, logic, model};
 
 pub mod compose;

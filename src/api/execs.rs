@@ -2,13 +2,14 @@
 //! Docker, they are kept until the daemon exits.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_channel::{Receiver, Sender, TryRecvError, WeakSender};
 
 use super::detach_keys::DetachKeys;
 use super::errors::ApiError;
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::daemon::engine::Engine;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
@@ -88,10 +89,6 @@ impl ExecRegistry {
         Self { lock: Mutex::default(), event_log }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Exec>> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers an exec to run on `node` and returns its ID. `event` describes its container.
     pub(crate) fn add(
         &self,
@@ -105,7 +102,7 @@ impl ExecRegistry {
         getrandom::fill(&mut bytes)
             .map_err(|error| ApiError::new(500, format!("cannot generate an exec ID: {error}")))?;
         let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let mut execs = self.lock();
+        let mut execs = self.lock.lock();
         if execs.len() >= EXECS_MAX {
             execs.iter_mut().for_each(Exec::refresh_state);
             let idle = execs
@@ -135,7 +132,7 @@ impl ExecRegistry {
         engine: &dyn Engine,
         start: &json::ExecStart,
     ) -> Result<StartedExec, ApiError> {
-        let mut execs = self.lock();
+        let mut execs = self.lock.lock();
         let exec = execs.iter_mut().find(|exec| exec.id == id).ok_or_else(|| not_found(id))?;
         let conflict = |what| ApiError::new(409, format!("Error: Exec command {id} {what}"));
         match exec.state {
@@ -160,7 +157,8 @@ impl ExecRegistry {
     /// Records that an exec exited, or that its state was lost.
     pub(crate) fn set_exited(&self, id: &str, status: Option<i32>) {
         self.set_state(id, ExecState::Exited(status));
-        let exec = self.lock().iter().find(|exec| exec.id == id).map(|exec| exec.event.clone());
+        let exec =
+            self.lock.lock().iter().find(|exec| exec.id == id).map(|exec| exec.event.clone());
         self.event_log.publish(exec.zip(status).map(|(event, code)| {
             Event { action: "exec_die".to_owned(), ..event }.with("exitCode", &code)
         }));
@@ -177,14 +175,14 @@ impl ExecRegistry {
     }
 
     fn set_state(&self, id: &str, state: ExecState) {
-        if let Some(exec) = self.lock().iter_mut().find(|exec| exec.id == id) {
+        if let Some(exec) = self.lock.lock().iter_mut().find(|exec| exec.id == id) {
             exec.state = state;
         }
     }
 
     /// Resizes an exec's terminal.
     pub(crate) fn resize(&self, id: &str, rows: u16, cols: u16) -> Result<(), ApiError> {
-        let execs = self.lock();
+        let execs = self.lock.lock();
         let exec = execs.iter().find(|exec| exec.id == id).ok_or_else(|| not_found(id))?;
         let control = match &exec.state {
             ExecState::Attached { control } => control.upgrade(),
@@ -201,7 +199,7 @@ impl ExecRegistry {
     }
 
     pub(crate) fn inspect(&self, id: &str) -> Result<json::ExecInspect, ApiError> {
-        let mut execs = self.lock();
+        let mut execs = self.lock.lock();
         let exec = execs.iter_mut().find(|exec| exec.id == id).ok_or_else(|| not_found(id))?;
         exec.refresh_state();
         let request = &exec.request;

@@ -4,9 +4,9 @@
 //! digest, exactly as it does for `--no-resolve-image`. This record distinguishes the two cases.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::base::sync::Mutex;
 use crate::model::image::reference::Reference;
 
 /// Failures that are kept. A further one replaces the oldest.
@@ -22,7 +22,7 @@ pub(crate) struct FailedLookups(Mutex<VecDeque<(Instant, Reference, String)>>);
 impl FailedLookups {
     /// Records why `image` could not be resolved.
     pub(crate) fn record(&self, now: Instant, image: Reference, cause: String) {
-        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.0.lock();
         if failures.len() == FAILURES_MAX {
             failures.pop_front();
         }
@@ -31,7 +31,7 @@ impl FailedLookups {
 
     /// Removes one recent failure of `image` and returns its cause.
     pub(crate) fn take(&self, now: Instant, image: &Reference) -> Option<String> {
-        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.0.lock();
         failures.retain(|(at, ..)| now.duration_since(*at) < LIFETIME);
         let at = failures.iter().rposition(|(_, failed, _)| failed == image)?;
         failures.remove(at).map(|(.., cause)| cause)

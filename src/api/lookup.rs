@@ -1,5 +1,7 @@
 //! Resolves user input to an object by ID, name or ID prefix.
 
+use std::fmt::Display;
+
 use super::errors::ApiError;
 
 /// An object that the input may match.
@@ -9,6 +11,12 @@ pub struct Candidate<'a, T> {
     pub id: String,
     pub name: String,
     pub object: &'a T,
+}
+
+impl<'a, T> Candidate<'a, T> {
+    pub(crate) fn new(id: &dyn Display, name: &dyn Display, object: &'a T) -> Self {
+        Self { id: id.to_string(), name: name.to_string(), object }
+    }
 }
 
 /// Resolves `name_or_id` by full ID, then by exact name, then by unique ID prefix. `kind` is used in

@@ -33,10 +33,11 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use crate::base::api_access::{ApiAccess, ApiView};
+use crate::base::sync::Mutex;
 use crate::daemon::engine::Engine;
 use crate::daemon::options::PEER_SOCKET;
 use access::Access;
@@ -157,10 +158,8 @@ impl ApiHandle {
         self.api.stopping.store(true, Ordering::Release);
         self.api.engine.events().wake();
         self.stop.close();
-        if let Err(error) = std::fs::remove_file(&self.socket) {
-            log::warn!("removing {}: {error}", self.socket.display());
-        }
-        let server = self.api.server.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+        log_err!(warn, std::fs::remove_file(&self.socket), "removing {}", self.socket.display());
+        let server = self.api.server.lock().upgrade();
         if let Some(server) = server {
             server.stop();
         }
@@ -172,12 +171,8 @@ impl ApiHandle {
 
 impl Api {
     fn set_server(&self, server: &Arc<server::Server>) {
-        *self.server.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(server);
+        *self.server.lock() = Arc::downgrade(server);
     }
 }
 
-impl std::fmt::Debug for Api {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Api").finish_non_exhaustive()
-    }
-}
+impl_debug!(Api { .. });

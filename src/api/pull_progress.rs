@@ -4,13 +4,13 @@
 //! and a manager asks only the nodes of such tasks. A node that does not
 //! respond delays a response by at most [`TIMEOUT`], and its tasks show no progress.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use smol::LocalExecutor;
 
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::daemon::engine::Engine;
 use crate::daemon::rpc::RpcClient;
 use crate::logic::manager::io::View;
@@ -61,7 +61,7 @@ impl PullProgress {
     }
 
     fn get(&self, peers: &RpcClient, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Pulls> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.lock();
         let (mut pulls, now) = (BTreeMap::new(), Instant::now());
         let (executor, mut requests) = (LocalExecutor::new(), Vec::new());
         let mut cache = lock();

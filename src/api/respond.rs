@@ -215,11 +215,7 @@ impl Write for StreamWriter {
     }
 }
 
-impl std::fmt::Debug for StreamWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StreamWriter").field("chunked", &self.chunked).finish_non_exhaustive()
-    }
-}
+impl_debug!(StreamWriter { chunked, .. });
 
 impl std::fmt::Debug for Reply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -55,9 +55,7 @@ pub(super) fn run(path: &Path, api: &Arc<Api>, ready: &SyncSender<io::Result<()>
                 http
             }
             (Err(error), Some(ready)) => {
-                if let Err(send_error) = ready.send(Err(error)) {
-                    log::error!("starting the API server: {send_error}");
-                }
+                log_err!(error, ready.send(Err(error)), "starting the API server");
                 return;
             }
             (Err(error), None) => {
@@ -157,9 +155,7 @@ fn serve(api: &Arc<Api>, mut request: Request) {
         log::debug!("API: {method} {url}: {} {error}", error.status);
         Reply::error(&error)
     });
-    if let Err(error) = send(request, reply, chunked) {
-        log::debug!("API: {method} {url}: client disconnected: {error}");
-    }
+    log_err!(debug, send(request, reply, chunked), "API: {method} {url}: client disconnected");
 }
 
 /// Takes the request's body reader on the first read.

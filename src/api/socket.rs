@@ -11,6 +11,8 @@ use nix::sys::socket::{
 };
 use nix::sys::stat::{Mode, fchmod};
 
+use crate::base::io_error::ignore_not_found;
+
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 128;
 
@@ -26,10 +28,7 @@ pub(super) fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
 
 /// Removes a socket file. A missing file is not an error.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
+    ignore_not_found(std::fs::remove_file(path))
 }
 
 /// Binds the public socket: 0660 and `root:GROUP` if that group exists, otherwise 0600. Replaces a

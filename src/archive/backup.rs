@@ -16,7 +16,7 @@ use super::error::{ArchiveError, Result};
 use super::extract::{Extracted, extract_exactly};
 use super::header;
 use super::pack::Packer;
-use super::reader::{BLOCK, Entry, Kind, Origin, TarStream};
+use super::reader::{BLOCK, Kind, Origin, TarStream};
 use super::tree::{DEPTH_MAX, Symlinks, Tree};
 
 const CHECKSUM_PREFIX: &str = "skep-crc32 ";
@@ -171,18 +171,7 @@ fn skip_entries(tar: &mut TarStream<&mut dyn Read>) -> Result<()> {
 
 /// The header of a file, without its data.
 fn truncated_entry() -> Vec<u8> {
-    header::encode(&Entry {
-        kind: Kind::Regular,
-        path: b"./SKEP-EXPORT-FAILED".to_vec(),
-        link: Vec::new(),
-        mode: 0o600,
-        uid: 0,
-        gid: 0,
-        size: BLOCK as u64,
-        mtime: (0, 0),
-        device: (0, 0),
-        xattrs: Vec::new(),
-    })
+    header::root_owned(Kind::Regular, "./SKEP-EXPORT-FAILED", 0o600, BLOCK as u64)
 }
 
 #[derive(Debug)]

@@ -85,11 +85,16 @@ fn extended_header(name: &[u8], flag: u8, data: &[u8]) -> Vec<u8> {
 
 /// Encodes the header of a file or directory that root owns and everyone may read.
 pub(crate) fn plain(kind: Kind, path: &str, size: u64) -> Vec<u8> {
+    root_owned(kind, path, if kind == Kind::Directory { 0o755 } else { 0o644 }, size)
+}
+
+/// Encodes the header of an entry that root owns.
+pub(super) fn root_owned(kind: Kind, path: &str, mode: u32, size: u64) -> Vec<u8> {
     encode(&Entry {
         kind,
         path: path.into(),
         link: Vec::new(),
-        mode: if kind == Kind::Directory { 0o755 } else { 0o644 },
+        mode,
         uid: 0,
         gid: 0,
         size,

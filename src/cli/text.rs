@@ -1,5 +1,7 @@
 //! Shortens and capitalizes text for display.
 
+use std::fmt::Write;
+
 /// Truncates to `length` characters, ending in `…` if truncated.
 #[must_use]
 pub(crate) fn ellipsis(text: &str, length: usize) -> String {
@@ -20,6 +22,11 @@ pub(crate) fn capitalize(text: &str) -> String {
 #[must_use]
 pub(crate) fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
+}
+
+/// Writes a line with the label and the value, unless the value is empty.
+pub(crate) fn write_if_set(out: &mut String, label: &str, value: &str) -> std::fmt::Result {
+    if value.is_empty() { Ok(()) } else { writeln!(out, "{label}{value}") }
 }
 
 #[cfg(test)]

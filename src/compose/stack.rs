@@ -1,6 +1,5 @@
 //! A translated project: the objects that a deploy creates, in the Engine API's terms.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use super::diagnostic::Diagnostics;
@@ -136,8 +135,4 @@ pub struct Payload {
     pub templating: bool,
 }
 
-impl fmt::Debug for Payload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Payload").field("name", &self.name).finish_non_exhaustive()
-    }
-}
+impl_debug!(Payload { name, .. });

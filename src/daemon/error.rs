@@ -9,9 +9,7 @@ pub(crate) type Responder<T> = SyncSender<Result<T, RequestError>>;
 
 /// Sends a response. A caller that has disconnected is not an error.
 pub(crate) fn reply<T>(responder: &Responder<T>, result: Result<T, RequestError>) {
-    if responder.try_send(result).is_err() {
-        log::debug!("a caller disconnected before its response");
-    }
+    log_unsent!(debug, responder.try_send(result), "a caller disconnected before its response");
 }
 
 /// Why a request failed. `Display` gives the user-facing message.

@@ -4,11 +4,12 @@
 //! holds no more than one batch. A subscriber whose next event was evicted gets [`Lagged`].
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
 
+use crate::base::sync::Mutex;
 use crate::model::event::Event;
 
 /// Maximum number of retained events; the oldest are evicted.
@@ -78,7 +79,7 @@ impl EventLog {
     pub fn publish(&self, events: impl IntoIterator<Item = Event>) {
         let mut events = events.into_iter().peekable();
         if events.peek().is_some() {
-            let mut ring = self.lock();
+            let mut ring = self.ring.lock();
             events.for_each(|event| ring.push(event));
             self.changed.notify_all();
         }
@@ -86,7 +87,7 @@ impl EventLog {
 
     /// A cursor that skips the retained events.
     pub(crate) fn end(&self) -> Cursor {
-        Cursor::At(self.lock().end())
+        Cursor::At(self.ring.lock().end())
     }
 
     /// Returns the next events and advances `cursor`. If there are none, waits for one, for the
@@ -97,7 +98,7 @@ impl EventLog {
         timeout: Duration,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<Vec<Arc<Record>>, Lagged> {
-        let ring = self.lock();
+        let ring = self.ring.lock();
         let next = match *cursor {
             Cursor::Oldest => ring.first,
             Cursor::At(next) => next,
@@ -117,12 +118,8 @@ impl EventLog {
     /// Makes waiting subscribers check whether they were cancelled.
     pub(crate) fn wake(&self) {
         // With the lock held, no subscriber is between its check and its wait.
-        let _ring = self.lock();
+        let _ring = self.ring.lock();
         self.changed.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,8 +4,8 @@
 //! responds or a timeout expires. The channel to the event loop is bounded; a request fails as busy
 //! when it is full.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
@@ -17,6 +17,7 @@ use super::host::Host;
 use super::requests::Request;
 use super::rpc::RpcClient;
 use crate::base::id::{ClusterId, NodeId};
+use crate::base::sync::RwLock;
 use crate::host::runtime::Runtime;
 use crate::logic::manager::io::CommandError;
 use crate::logic::node::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
@@ -61,30 +62,30 @@ impl Shared {
         if state == SwarmState::Inactive {
             self.set_session_rejection(None);
         }
-        *self.swarm.write().unwrap_or_else(PoisonError::into_inner) = (state, rpc);
+        *self.swarm.write() = (state, rpc);
     }
 
     /// Refuses further logs, exec and other calls to nodes, because the event loop has exited.
     pub(crate) fn stop_calls(&self) {
-        self.swarm.write().unwrap_or_else(PoisonError::into_inner).1 = None;
+        self.swarm.write().1 = None;
     }
 
     /// Records whether this node's manager is without a leader.
     pub(crate) fn set_leaderless(&self, leaderless: bool) {
-        let mut since = self.leaderless_since.write().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.leaderless_since.write();
         *since = leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// Records the ports that the proxy rejected in its latest routing table.
     pub(crate) fn observe(&self, event: &ExecutorEvent) {
         if let ExecutorEvent::RoutesApplied { refused, .. } = event {
-            self.refused_ports.write().unwrap_or_else(PoisonError::into_inner).clone_from(refused);
+            self.refused_ports.write().clone_from(refused);
         }
     }
 
     /// Records or clears the reason why the session was rejected.
     pub(crate) fn set_session_rejection(&self, refusal: Option<String>) {
-        *self.session_rejection.write().unwrap_or_else(PoisonError::into_inner) = refusal;
+        *self.session_rejection.write() = refusal;
     }
 }
 
@@ -109,7 +110,7 @@ impl Handle {
     /// Whether this node is a manager that has had no leader for longer than an election takes.
     #[must_use]
     pub(super) fn lacks_quorum(&self) -> bool {
-        let since = self.shared.leaderless_since.read().unwrap_or_else(PoisonError::into_inner);
+        let since = self.shared.leaderless_since.read();
         since.is_some_and(|since| since.elapsed() >= LEADERLESS_TIMEOUT.as_std())
     }
 
@@ -121,7 +122,7 @@ impl Handle {
 
     /// The client for calls to other nodes. Their data does not pass through the event loop.
     pub(super) fn rpc(&self) -> Result<RpcClient, RequestError> {
-        let (state, rpc) = self.shared.swarm.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let (state, rpc) = self.shared.swarm.read().clone();
         rpc.ok_or(match state {
             SwarmState::Inactive => RequestError::NoSwarm,
             SwarmState::Locked => RequestError::Locked,

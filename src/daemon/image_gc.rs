@@ -4,7 +4,7 @@
 //! the writing thread when a write would use the reserve. That write then continues, so even a load
 //! from a stream needs no second attempt.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::engine::membership::Membership;
@@ -13,6 +13,7 @@ use super::host::Host;
 use super::storage::records;
 use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
+use crate::base::sync::Mutex;
 use crate::host::images::{ErrorKind, InUse, Removed};
 use crate::logic::image_gc::{self, Kept, Plan, Situation, TaskUse};
 use crate::model::event::{Event, Kind, Scope};
@@ -40,7 +41,7 @@ pub(super) fn install(host: &Arc<Host>, shared: &Arc<Shared>) {
     let last_warning = Mutex::new(None);
     host.images.set_collector(Box::new(move |blocked_write| {
         let (Some(host), Some(shared)) = (weak_host.upgrade(), shared.upgrade()) else { return };
-        let mut last_warning = last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = last_warning.lock();
         let collection = Collection { host: &host, handle: &Handle::new(shared), blocked_write };
         if let Err(error) = collection.run(&mut last_warning) {
             log::warn!("cannot collect unused images: {}", error_chain::format(&*error));

@@ -123,9 +123,7 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
 
 fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> Result<(), Fatal> {
     let options = &config.options;
-    if let Err(err) = os::process::raise_nofile_limit() {
-        log::warn!("cannot raise the limit of open files: {err}");
-    }
+    log_err!(warn, os::process::raise_nofile_limit(), "cannot raise the limit of open files");
     lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
     let host = Arc::new(Host::open(config)?);
     let mut metrics_listener = bind_metrics(options)?;
@@ -187,7 +185,7 @@ fn bind_metrics(options: &Options) -> Result<Option<TcpListener>, Fatal> {
 fn update_systemd_unit(data_root: PathBuf) {
     let renew = move || {
         if let Err(err) = install::systemd::update_units(&data_root) {
-            log::warn!("cannot update the daemon's systemd unit: {}", error_chain::format(&err));
+            log_chain!(warn, err, "cannot update the daemon's systemd unit");
         }
     };
     if install::systemd::is_booted()

@@ -9,7 +9,6 @@ use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
 
 use crate::base::collections::BTreeSet;
-use crate::base::error_chain;
 use crate::daemon::options::Options;
 use crate::host::images;
 use crate::host::net::reachable_subnets;
@@ -107,7 +106,7 @@ pub(super) fn current_description(
     runtime: &Runtime,
 ) -> NodeDescription {
     let routes = reachable_subnets().unwrap_or_else(|err| {
-        log::warn!("cannot read the host's routes: {}", error_chain::format(&err));
+        log_chain!(warn, err, "cannot read the host's routes");
         description.routes.clone()
     });
     let volumes = bounded_volumes(runtime.volumes().index().named());

@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, sethostname};
 
 use super::{Result, context};
+use crate::base::io_error::ignore_not_found;
 use crate::host::install::start::{self, DaemonOptions};
 use crate::host::net::{enter_or_create, unpin};
 use crate::host::netlink::{NetlinkError, Route, RouteKind, Socket, VethPair};
@@ -241,12 +242,8 @@ impl DemoHosts {
         let switch = self.switch();
         unpin(&switch).map_err(context(format!("remove {}", switch.display())))?;
         for directory in [self.run_root(), self.data_dir()] {
-            match fs::remove_dir_all(&directory) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(context(format!("remove {}", directory.display()))(error));
-                }
-                Ok(()) | Err(_) => {}
-            }
+            ignore_not_found(fs::remove_dir_all(&directory))
+                .map_err(context(format!("remove {}", directory.display())))?;
         }
         Ok(())
     }

@@ -11,13 +11,14 @@ use nix::errno::Errno;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::libc;
 use nix::net::if_::InterfaceFlags;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::socket::{
     AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike as _, SockaddrStorage,
     bind, recv, sendto, socket,
 };
 
 use crate::host::netlink::is_floating_label;
+use crate::host::os::poll;
 use crate::model::floating_ip::{Mac, ProbeReport, Usage};
 use crate::model::network::Subnet;
 use crate::model::protocol::arp::{self, Kind, Packet, Rank};
@@ -155,10 +156,7 @@ pub(crate) fn probe(address: Ipv4Addr, requests: u8) -> nix::Result<Option<Probe
         let deadline = Instant::now() + PROBE_INTERVAL;
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             let timeout = PollTimeout::from(u16::try_from(left.as_millis() + 1).unwrap_or(1));
-            match poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], timeout) {
-                Ok(_) | Err(Errno::EINTR) => {}
-                Err(errno) => return Err(errno),
-            }
+            poll::wait(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], timeout)?;
             for packet in socket.receive() {
                 match packet.message {
                     Some((Kind::Announce, rank)) => return report(Usage::Holder(rank.address)),

@@ -54,7 +54,7 @@ impl Engine {
         dns: Dns,
         inherited: Option<Inherited>,
     ) -> Self {
-        let (tcp, udp, tunnels) = (Tcp::new(), Udp::new(), Tunnels::new());
+        let (tcp, udp, tunnels) = (Tcp::default(), Udp::default(), Tunnels::default());
         let mut engine = Self {
             cx,
             tcp,

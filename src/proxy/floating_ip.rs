@@ -150,7 +150,7 @@ impl FloatingIp {
         if let Some(mut member) = self.member.take()
             && let Err(error) = member.step(Time(cx.now), self.penalty, Input::Stop)
         {
-            log::warn!("floating IP {}: {}", member.address, error_chain::format(&error));
+            log_chain!(warn, error, "floating IP {}", member.address);
         }
     }
 

@@ -33,9 +33,7 @@ impl Poller {
     /// Required before closing a listener: epoll keeps reporting a socket that another process also
     /// holds.
     pub(super) fn remove(&self, fd: impl AsFd) {
-        if let Err(errno) = self.0.delete(fd) {
-            log::debug!("cannot remove a listener from epoll: {errno}");
-        }
+        log_err!(debug, self.0.delete(fd), "cannot remove a listener from epoll");
     }
 
     pub(super) fn wait(

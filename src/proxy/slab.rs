@@ -34,11 +34,13 @@ struct Entry<T> {
     value: Option<T>,
 }
 
-impl<T> Slab<T> {
-    pub(super) const fn new() -> Self {
+impl<T> Default for Slab<T> {
+    fn default() -> Self {
         Self { entries: Vec::new(), free: NONE, len: 0, generation: 0 }
     }
+}
 
+impl<T> Slab<T> {
     pub(super) const fn len(&self) -> usize {
         self.len
     }
@@ -131,11 +133,13 @@ pub(super) struct TimerQueue {
     last: u32,
 }
 
-impl TimerQueue {
-    pub(super) const fn new() -> Self {
+impl Default for TimerQueue {
+    fn default() -> Self {
         Self { first: NONE, last: NONE }
     }
+}
 
+impl TimerQueue {
     /// Appends an entry that is in no queue. `deadline` must not be before the last entry's
     /// deadline.
     pub(super) fn push<T: Queued>(&mut self, slab: &mut Slab<T>, key: Key, deadline: u64) {
@@ -184,7 +188,7 @@ impl TimerQueue {
         let Some((key, deadline)) = self.first(slab) else {
             // The queue is empty, or its head left the slab without being unlinked. Drop the list
             // rather than let the caller loop forever.
-            *self = Self::new();
+            *self = Self::default();
             return None;
         };
         if deadline > now {
@@ -234,7 +238,7 @@ mod tests {
 
     #[test]
     fn key_is_stale_after_removal() {
-        let mut slab = Slab::new();
+        let mut slab = Slab::default();
         let first = slab.insert('a');
         assert_eq!(slab.remove(first), Some('a'));
         let second = slab.insert('b');
@@ -246,7 +250,7 @@ mod tests {
 
     #[test]
     fn empty_slab_frees_memory_and_old_keys_stay_stale() {
-        let mut slab = Slab::new();
+        let mut slab = Slab::default();
         let keys: Vec<Key> = (0..1_000).map(|n| slab.insert(n)).collect();
         for key in &keys {
             slab.remove(*key);
@@ -258,8 +262,8 @@ mod tests {
 
     #[test]
     fn queue_recovers_from_a_dangling_head() {
-        let mut slab = Slab::new();
-        let mut queue = TimerQueue::new();
+        let mut slab = Slab::default();
+        let mut queue = TimerQueue::default();
         let removed = slab.insert(Item(0, QueueNode::new()));
         queue.push(&mut slab, removed, 10);
         slab.remove(removed);
@@ -273,8 +277,8 @@ mod tests {
 
     #[test]
     fn queue_keeps_its_order_after_removals() {
-        let mut slab = Slab::new();
-        let mut queue = TimerQueue::new();
+        let mut slab = Slab::default();
+        let mut queue = TimerQueue::default();
         let keys: Vec<Key> = (0..6).map(|n| slab.insert(Item(n, QueueNode::new()))).collect();
         for (deadline, key) in (10..).zip(&keys) {
             queue.push(&mut slab, *key, deadline);

@@ -15,6 +15,7 @@ use nix::unistd::Pid;
 use rustix::termios::{Winsize, tcsetwinsize};
 
 use super::Args;
+use crate::base::io_error::ignore_not_found;
 pub(super) use crate::base::shim_wire::PID_FILE;
 
 /// runc's JSON-lines log in the task's directory.
@@ -39,10 +40,7 @@ pub(super) enum ContainerStdio {
 /// If the shim dies, the container must still be able to shut down. Its end is therefore open for
 /// reading too, so that no write fails with EPIPE, and the daemon can drain the FIFO by its path.
 pub(super) fn output_fifo(path: &Path) -> nix::Result<(OwnedFd, OwnedFd)> {
-    match nix::unistd::unlink(path) {
-        Ok(()) | Err(Errno::ENOENT) => {}
-        Err(errno) => return Err(errno),
-    }
+    super::unlink_if_exists(path)?;
     nix::unistd::mkfifo(path, Mode::empty())?;
     let open = |flags| nix::fcntl::open(path, flags | OFlag::O_CLOEXEC, Mode::empty());
     let (read, write) = (open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)?, open(OFlag::O_RDWR)?);
@@ -67,10 +65,7 @@ fn share_terminal(master: &OwnedFd) -> nix::Result<()> {
 /// Binds the socket on which runc sends the terminal's master.
 pub(super) fn bind_console(dir: &Path) -> io::Result<UnixListener> {
     let path = dir.join(CONSOLE_SOCKET);
-    match std::fs::remove_file(&path) {
-        Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
-        _ => {}
-    }
+    ignore_not_found(std::fs::remove_file(&path))?;
     UnixListener::bind(path)
 }
 

@@ -48,10 +48,7 @@ impl Clients {
         let listener = socket(AddressFamily::Unix, SockType::SeqPacket, flags, None)?;
         let (temporary, path) =
             (super::short_path(&dir, "shim.sock.new"), super::short_path(&dir, "shim.sock"));
-        match nix::unistd::unlink(temporary.as_str()) {
-            Ok(()) | Err(Errno::ENOENT) => {}
-            Err(err) => return Err(err),
-        }
+        super::unlink_if_exists(temporary.as_str())?;
         bind(listener.as_raw_fd(), &UnixAddr::new(temporary.as_str())?)?;
         listen(&listener, Backlog::new(16)?)?;
         nix::fcntl::renameat(

@@ -314,6 +314,13 @@ fn short_path(dir: &OwnedFd, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())
 }
 
+fn unlink_if_exists<P: nix::NixPath + ?Sized>(path: &P) -> nix::Result<()> {
+    match nix::unistd::unlink(path) {
+        Err(nix::errno::Errno::ENOENT) => Ok(()),
+        result => result,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,12 +5,13 @@
 
 pub(super) mod events;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use smol::LocalExecutor;
 
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::daemon::engine::Engine;
 use crate::daemon::event_log::Cursor;
 use crate::daemon::handle::SwarmState;
@@ -40,9 +41,9 @@ impl ClusterView {
     /// last known ones, so that a reverse proxy keeps its routes.
     pub(super) fn refresh(&self, engine: &dyn Engine) -> Option<Arc<View>> {
         if !matches!(engine.swarm(), SwarmState::Active { manager: true, .. }) {
-            self.lock().last_view = None;
+            self.0.lock().last_view = None;
         } else if let Ok(Some(view)) = engine.view_if_quorum() {
-            self.lock().last_view = Some(Arc::new(View {
+            self.0.lock().last_view = Some(Arc::new(View {
                 node: view.node,
                 nodes: view.nodes.clone(),
                 networks: view.networks.clone(),
@@ -56,24 +57,20 @@ impl ClusterView {
 
     /// The result of the last [`Self::refresh`].
     pub(super) fn last_view(&self) -> Option<Arc<View>> {
-        self.lock().last_view.clone()
+        self.0.lock().last_view.clone()
     }
 
     /// As [`Self::refresh`], and records the list for [`Self::cursor_of_recent_list`].
     pub(super) fn begin_list(&self, engine: &dyn Engine) -> Option<Arc<View>> {
-        self.lock().last_list = Some((Instant::now(), engine.events().end()));
+        self.0.lock().last_list = Some((Instant::now(), engine.events().end()));
         self.refresh(engine)
     }
 
     /// Traefik lists and inspects all containers before it subscribes. Across nodes, that takes long
     /// enough to miss the start of a service that is deployed with it.
     pub(super) fn cursor_of_recent_list(&self) -> Option<Cursor> {
-        let (time, cursor) = self.lock().last_list?;
+        let (time, cursor) = self.0.lock().last_list?;
         (time.elapsed() < LIST_AGE_MAX).then_some(cursor)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

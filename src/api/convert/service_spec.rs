@@ -100,11 +100,7 @@ fn attachment(
     if is_host(&config.target) {
         return Ok(NetworkAttachment { network: HOST, aliases: Vec::new() });
     }
-    let candidates = networks.iter().map(|network| Candidate {
-        id: network.id.to_string(),
-        name: network.name.clone(),
-        object: network.as_ref(),
-    });
+    let candidates = networks.iter().map(|it| Candidate::new(&it.id, &it.name, it.as_ref()));
     let network = find("network", &config.target, candidates)?;
     if network.name == GWBRIDGE {
         return Err(ApiError::new(

@@ -27,8 +27,8 @@ use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -45,6 +45,7 @@ use super::Api;
 use super::access::Access;
 use super::errors::ApiError;
 use crate::base::api_access::ApiView;
+use crate::base::sync::Mutex;
 
 /// Pause after `accept` failed, usually because descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -108,17 +109,17 @@ impl Clients {
     /// A flag that is set when this connection's client disconnects, or is already set if it has.
     #[must_use]
     pub(crate) fn disconnected(&self, connection: u64) -> Arc<AtomicBool> {
-        let table = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.disconnected.lock();
         table.get(&connection).map_or_else(|| Arc::new(AtomicBool::new(true)), Arc::clone)
     }
 
     fn register(&self, connection: u64) {
-        let mut table = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.disconnected.lock();
         table.insert(connection, Arc::default());
     }
 
     fn unregister(&self, connection: u64) {
-        let mut table = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.disconnected.lock();
         if let Some(flag) = table.remove(&connection) {
             flag.store(true, Ordering::Release);
         }

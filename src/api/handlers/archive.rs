@@ -53,7 +53,7 @@ pub(super) fn get(
             io::copy(&mut packer, &mut out).inspect_err(|error| {
                 if let Some(error) = error.get_ref().and_then(|e| e.downcast_ref::<ArchiveError>())
                 {
-                    log::warn!("copy from container {name:?}: {}", error.full_text());
+                    log_chain!(warn, error, "copy from container {name:?}");
                 }
             })?;
             out.flush()

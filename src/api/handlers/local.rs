@@ -48,10 +48,6 @@ pub(super) fn task_of_service<'a>(tasks: &'a [Arc<Task>], name_or_id: &str) -> O
     let mut newest: Vec<&Task> = tasks.iter().map(Arc::as_ref).collect();
     newest.sort_by_key(|task| (task.service, std::cmp::Reverse(task.meta.created)));
     newest.dedup_by_key(|task| task.service);
-    let candidates = newest.into_iter().map(|task| Candidate {
-        id: task.service.to_string(),
-        name: task.service_name.to_string(),
-        object: task,
-    });
+    let candidates = newest.into_iter().map(|it| Candidate::new(&it.service, &it.service_name, it));
     find("service", name_or_id, candidates).ok()
 }

@@ -157,11 +157,7 @@ fn view(engine: &dyn Engine) -> Result<Option<std::sync::Arc<View>>, ApiError> {
 }
 
 fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Network, ApiError> {
-    let candidates = view.networks.iter().map(|network| Candidate {
-        id: network.id.to_string(),
-        name: network.name.clone(),
-        object: network.as_ref(),
-    });
+    let candidates = view.networks.iter().map(|it| Candidate::new(&it.id, &it.name, it.as_ref()));
     find("network", name_or_id, candidates)
 }
 

@@ -146,11 +146,8 @@ pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Node, A
 /// The node that `name_or_id` means, without a preference. `node rm` uses this: with a shared name the
 /// user most likely means the Down node, and `--force` would remove the live one.
 fn lookup_among_all<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Node, ApiError> {
-    let candidates = view.nodes.iter().map(|entry| Candidate {
-        id: entry.0.id.to_string(),
-        name: entry.0.description.hostname.clone(),
-        object: entry,
-    });
+    let candidates =
+        view.nodes.iter().map(|it| Candidate::new(&it.0.id, &it.0.description.hostname, it));
     let found = find_described("node", name_or_id, candidates, |candidate| {
         let (node, state) = candidate.object;
         format!("{}, {state:?}, {}", node.display_name(), node.address)

@@ -164,11 +164,7 @@ fn all(view: &View, kind: PayloadKind) -> Vec<PayloadRef<'_>> {
 
 fn lookup<'a>(view: &'a View, kind: PayloadKind, key: &str) -> Result<PayloadRef<'a>, ApiError> {
     let all = all(view, kind);
-    let candidates = all.iter().map(|object| Candidate {
-        id: object.id.to_string(),
-        name: object.name.to_owned(),
-        object,
-    });
+    let candidates = all.iter().map(|it| Candidate::new(&it.id, &it.name, it));
     find(&kind.to_string(), key, candidates).copied()
 }
 

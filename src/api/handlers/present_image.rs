@@ -3,13 +3,14 @@
 //! `POST /skep/services/check` selects this with `presentImage`. If the service keeps its tag, the
 //! client sends the image that the service has now.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use super::registry_auth;
 use super::service_image::{pin, platforms, platforms_of_copy};
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::{Api, convert};
+use crate::base::sync::Mutex;
 use crate::daemon::engine::Engine;
 use crate::logic::images::pulled as pulled_tags;
 use crate::logic::images::tags::{self as loaded_tags, Choice};
@@ -40,7 +41,7 @@ pub(in crate::api) struct LastSurvey(Mutex<(String, Arc<Survey>)>);
 impl LastSurvey {
     /// `deploy` is the client's ID for one command, or empty.
     fn get(&self, deploy: &str, collect: impl FnOnce() -> Survey) -> Arc<Survey> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.lock();
         let (last, mut survey) = lock().clone();
         if deploy.is_empty() || last != deploy {
             survey = Arc::new(collect());

@@ -178,11 +178,8 @@ fn unexpected_reply() -> ApiError {
 
 /// Resolves a service by ID, name or ID prefix.
 pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Service, ApiError> {
-    let candidates = view.services.iter().map(|service| Candidate {
-        id: service.id.to_string(),
-        name: service.spec.name.to_string(),
-        object: service.as_ref(),
-    });
+    let candidates =
+        view.services.iter().map(|it| Candidate::new(&it.id, &it.spec.name, it.as_ref()));
     find("service", name_or_id, candidates)
 }
 

@@ -98,10 +98,7 @@ pub(super) fn lookup_in<'a>(
     tasks: &'a [Arc<Task>],
     name_or_id: &str,
 ) -> Result<&'a Task, ApiError> {
-    let candidates = tasks.iter().map(|task| Candidate {
-        id: task.id.to_string(),
-        name: task.container_name(),
-        object: task.as_ref(),
-    });
+    let candidates =
+        tasks.iter().map(|it| Candidate::new(&it.id, &it.container_name(), it.as_ref()));
     find("task", name_or_id, candidates)
 }

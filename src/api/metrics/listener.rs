@@ -72,9 +72,7 @@ async fn accept<'a>(
                     connections.pop_front();
                 }
                 connections.push_back(executor.spawn(async move {
-                    if let Err(error) = serve(stream, engine).await {
-                        log::debug!("metrics client {peer}: {error}");
-                    }
+                    log_err!(debug, serve(stream, engine).await, "metrics client {peer}");
                 }));
                 // Serve a request that has already arrived before a burst can evict it.
                 executor.try_tick();

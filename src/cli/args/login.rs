@@ -23,11 +23,7 @@ pub struct Login {
     pub server: Option<String>,
 }
 
-impl std::fmt::Debug for Login {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Login").field("server", &self.server).finish_non_exhaustive()
-    }
-}
+impl_debug!(Login { server, .. });
 
 /// Log out from a registry
 #[derive(Debug, FromArgs, ArgsInfo)]

@@ -26,6 +26,7 @@ pub mod service_flags;
 pub mod stack;
 pub mod swarm;
 pub mod system;
+pub mod task_list;
 pub mod unsupported;
 pub mod update;
 pub mod usage;

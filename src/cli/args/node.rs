@@ -2,6 +2,8 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::flatten::flatten;
+use super::task_list::TaskListFlags;
 use crate::cli::parse::value::{self, Filter};
 
 /// Manage Swarm nodes
@@ -107,28 +109,18 @@ pub struct Ls {
     pub quiet: bool,
 }
 
+flatten! {
+    /// All arguments of `node ps`.
+    Ps { own: PsArgs, list: TaskListFlags }
+}
+
 /// List tasks running on one or more nodes, defaults to current node
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "ps", note = "[NODE...]")]
-pub struct Ps {
-    /// filter output based on conditions provided
-    #[argh(option, arg_name = "filter", from_str_fn(value::filter), short = 'f')]
-    pub filter: Vec<Filter>,
-    /// format output: "table", "table TEMPLATE", "json" or a Go template
-    #[argh(option, arg_name = "string")]
-    pub format: Option<String>,
+pub struct PsArgs {
     /// list this node's tasks without asking the managers; works on workers and without a quorum
     #[argh(switch)]
     pub local: bool,
-    /// do not map IDs to Names
-    #[argh(switch)]
-    pub no_resolve: bool,
-    /// do not truncate output
-    #[argh(switch)]
-    pub no_trunc: bool,
-    /// only display task IDs
-    #[argh(switch, short = 'q')]
-    pub quiet: bool,
     #[argh(positional)]
     pub nodes: Vec<String>,
 }

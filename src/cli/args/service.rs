@@ -3,6 +3,8 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::create::Create;
+use super::flatten::flatten;
+use super::task_list::TaskListFlags;
 use super::update::Update;
 use crate::cli::parse::value::{self, Filter};
 
@@ -96,25 +98,15 @@ pub struct Ls {
     pub quiet: bool,
 }
 
+flatten! {
+    /// All arguments of `service ps`.
+    Ps { own: PsArgs, list: TaskListFlags }
+}
+
 /// List the tasks of one or more services
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "ps", note = "SERVICE [SERVICE...]")]
-pub struct Ps {
-    /// filter output based on conditions provided
-    #[argh(option, arg_name = "filter", from_str_fn(value::filter), short = 'f')]
-    pub filter: Vec<Filter>,
-    /// format output: "table", "table TEMPLATE", "json" or a Go template
-    #[argh(option, arg_name = "string")]
-    pub format: Option<String>,
-    /// do not map IDs to Names
-    #[argh(switch)]
-    pub no_resolve: bool,
-    /// do not truncate output
-    #[argh(switch)]
-    pub no_trunc: bool,
-    /// only display task IDs
-    #[argh(switch, short = 'q')]
-    pub quiet: bool,
+pub struct PsArgs {
     #[argh(positional)]
     pub services: Vec<String>,
 }

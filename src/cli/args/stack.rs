@@ -2,6 +2,8 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::flatten::flatten;
+use super::task_list::TaskListFlags;
 use crate::cli::parse::value::{self, Filter};
 use crate::compose::stack::ResolveImage;
 
@@ -123,25 +125,15 @@ pub struct Ls {
     pub format: Option<String>,
 }
 
+flatten! {
+    /// All arguments of `stack ps`.
+    Ps { own: PsArgs, list: TaskListFlags }
+}
+
 /// List the tasks in the stack
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "ps", note = "STACK")]
-pub struct Ps {
-    /// filter output based on conditions provided
-    #[argh(option, arg_name = "filter", from_str_fn(value::filter), short = 'f')]
-    pub filter: Vec<Filter>,
-    /// format output: "table", "table TEMPLATE", "json" or a Go template
-    #[argh(option, arg_name = "string")]
-    pub format: Option<String>,
-    /// do not map IDs to Names
-    #[argh(switch)]
-    pub no_resolve: bool,
-    /// do not truncate output
-    #[argh(switch)]
-    pub no_trunc: bool,
-    /// only display task IDs
-    #[argh(switch, short = 'q')]
-    pub quiet: bool,
+pub struct PsArgs {
     #[argh(positional)]
     pub stack: String,
 }

@@ -74,11 +74,7 @@ impl Transport {
     }
 }
 
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("host", &self.host).finish_non_exhaustive()
-    }
-}
+impl_debug!(Client { host, .. });
 
 /// A request body.
 pub enum Payload<'a> {

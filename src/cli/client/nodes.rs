@@ -1,9 +1,9 @@
 //! Sends a request to every node, through the manager that the client is connected to.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use super::Client;
+use crate::base::sync::Mutex;
 use crate::cli::error::{CliError, error_line};
 use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
@@ -54,7 +54,7 @@ pub(crate) fn request_all<T: Send>(
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(node) = nodes.get(index) else { return };
             let result = request(&node.client);
-            results.lock().unwrap_or_else(PoisonError::into_inner).push((index, result));
+            results.lock().push((index, result));
         }
     };
     std::thread::scope(|scope| {
@@ -63,7 +63,7 @@ pub(crate) fn request_all<T: Send>(
         }
         work();
     });
-    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut results = results.into_inner();
     results.sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }

@@ -10,11 +10,12 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::ssh_session;
 use super::ssh_target::SshTarget;
+use crate::base::sync::Mutex;
 use crate::cli::error::{CliError, plain};
 
 /// Concurrent sessions per connection; a further one waits. sshd's `MaxSessions` defaults to 10.
@@ -82,7 +83,7 @@ impl Ssh {
 
     /// Closes the shared connections and all their sessions.
     pub(super) fn close(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         for control in state.connections.drain(..) {
             let mut ssh = self.command(&control, &["-O", "exit"]);
             if ssh.stdin(Stdio::null()).output().is_err() {
@@ -93,7 +94,7 @@ impl Ssh {
 
     /// Returns the control socket of a connection with room for another session.
     fn reserve_session(&self) -> Result<Arc<PathBuf>, String> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if let Some(error) = &state.login_error {
             return Err(error.clone());
         }

@@ -16,7 +16,7 @@ use crate::cli::output::age;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::table::natural_cmp;
-use crate::cli::text::capitalize;
+use crate::cli::text::{capitalize, write_if_set};
 use crate::model::engine::Warnings;
 use crate::model::engine::node::{Node, NodeSpec};
 use crate::model::engine::swarm::TlsInfo;
@@ -234,9 +234,7 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
 fn write_pretty(out: &mut String, node: &Node) -> fmt::Result {
     let description = &node.description;
     writeln!(out, "ID:\t\t\t{}", node.id)?;
-    if !node.spec.name.is_empty() {
-        writeln!(out, "Name:\t\t\t{}", node.spec.name)?;
-    }
+    write_if_set(out, "Name:\t\t\t", &node.spec.name)?;
     if !node.spec.labels.is_empty() {
         writeln!(out, "Labels:")?;
         for (key, value) in &node.spec.labels {
@@ -246,13 +244,9 @@ fn write_pretty(out: &mut String, node: &Node) -> fmt::Result {
     writeln!(out, "Hostname:              \t{}", description.hostname)?;
     writeln!(out, "Joined at:             \t{}", age::format_date(&node.created_at))?;
     writeln!(out, "Status:\n State:\t\t\t{}", capitalize(&node.status.state))?;
-    if !node.status.message.is_empty() {
-        writeln!(out, " Message:\t\t{}", capitalize(&node.status.message))?;
-    }
+    write_if_set(out, " Message:\t\t", &capitalize(&node.status.message))?;
     writeln!(out, " Availability:         \t{}", capitalize(&node.spec.availability))?;
-    if !node.status.addr.is_empty() {
-        writeln!(out, " Address:\t\t{}", node.status.addr)?;
-    }
+    write_if_set(out, " Address:\t\t", &node.status.addr)?;
     if !node.warnings.is_empty() {
         writeln!(out, "Warnings:\n - {}", node.warnings.join("\n - "))?;
     }
@@ -302,19 +296,21 @@ fn write_plugins(out: &mut String, node: &Node) -> fmt::Result {
 
 /// `node ps --local`.
 fn local_ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
-    if !args.nodes.is_empty() || !args.filter.is_empty() {
+    let list = &args.list;
+    if !args.nodes.is_empty() || !list.filter.is_empty() {
         return Err(plain("--local cannot be combined with node names or --filter"));
     }
     let client = ctx.client.clone();
     let local: LocalTasks = client.get(tasks::LOCAL_PATH)?;
-    let mut names = NameResolver::new(&client, !args.no_resolve);
+    let mut names = NameResolver::new(&client, !list.no_resolve);
     names.add_local(&local);
-    let is_table = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
-    let rows = tasks::rows(local.tasks, &mut names, !args.no_trunc, !args.no_trunc, is_table);
-    ctx.print(&tasks::LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+    let is_table = list.format.as_deref().is_none_or(|format| format.starts_with("table"));
+    let rows = tasks::rows(local.tasks, &mut names, !list.no_trunc, !list.no_trunc, is_table);
+    ctx.print(&tasks::LISTING.text(&rows, list.format.as_deref(), list.quiet)?)
 }
 
 fn ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
+    let list = &args.list;
     if args.local {
         return local_ps(args, ctx);
     }
@@ -326,7 +322,7 @@ fn ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
         let id = resolve_node(&ctx.client, name)?;
         match ctx.client.get::<Node>(&format!("/nodes/{}", encode(&id))) {
             Ok(node) => {
-                let filters = Filters::new(&args.filter).with("node", &node.id);
+                let filters = Filters::new(&list.filter).with("node", &node.id);
                 found.extend(ctx.client.get::<Vec<Task>>(&filters.append_to("/tasks")?)?);
             }
             Err(error) if error.is_not_found() => {
@@ -337,10 +333,10 @@ fn ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     }
     if errors.len() < node_names.len() {
         let client = ctx.client.clone();
-        let mut names = NameResolver::new(&client, !args.no_resolve);
-        let is_table = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
-        let rows = tasks::rows(found, &mut names, !args.no_trunc, !args.no_trunc, is_table);
-        ctx.print(&tasks::LISTING.text(&rows, args.format.as_deref(), args.quiet)?)?;
+        let mut names = NameResolver::new(&client, !list.no_resolve);
+        let is_table = list.format.as_deref().is_none_or(|format| format.starts_with("table"));
+        let rows = tasks::rows(found, &mut names, !list.no_trunc, !list.no_trunc, is_table);
+        ctx.print(&tasks::LISTING.text(&rows, list.format.as_deref(), list.quiet)?)?;
     }
     if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
 }

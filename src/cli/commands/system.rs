@@ -15,6 +15,7 @@ use crate::cli::error::CliError;
 use crate::cli::hooks::Hooks;
 use crate::cli::json;
 use crate::cli::output::template::Template;
+use crate::cli::text::write_if_set;
 use crate::model::dispatcher::Dispatcher;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::{Info, SwarmInfo, SystemVersion};
@@ -102,12 +103,8 @@ fn write_server_version(out: &mut String, server: &SystemVersion) -> fmt::Result
     writeln!(out, "\nServer:{title}\n Engine:\n  Version:          {}", server.version)?;
     let min_version = &server.min_api_version;
     writeln!(out, "  API version:      {} (minimum version {min_version})", server.api_version)?;
-    if !server.git_commit.is_empty() {
-        writeln!(out, "  Git commit:       {}", server.git_commit)?;
-    }
-    if !server.build_time.is_empty() {
-        writeln!(out, "  Built:            {}", server.build_time)?;
-    }
+    write_if_set(out, "  Git commit:       ", &server.git_commit)?;
+    write_if_set(out, "  Built:            ", &server.build_time)?;
     writeln!(out, "  OS/Arch:          {}/{}", server.os, server.arch)?;
     for part in server.components.iter().filter(|part| part.name != "Engine") {
         writeln!(out, " {}:\n  Version:          {}", part.name, part.version)?;
@@ -225,9 +222,7 @@ fn swarm(out: &mut String, swarm: &SwarmInfo) -> fmt::Result {
         return Ok(());
     }
     writeln!(out, "  NodeID: {}", swarm.node_id)?;
-    if !swarm.error.is_empty() {
-        writeln!(out, "  Error: {}", swarm.error)?;
-    }
+    write_if_set(out, "  Error: ", &swarm.error)?;
     writeln!(out, "  Is Manager: {}", swarm.control_available)?;
     if let Some(cluster) = swarm.cluster.as_ref().filter(|_| swarm.control_available) {
         self::cluster(out, swarm, cluster)?;

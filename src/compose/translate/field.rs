@@ -80,17 +80,10 @@ impl<'a> Field<'a> {
 
     /// A scalar as text.
     pub(super) fn as_text(&self) -> Option<String> {
-        match &self.node.value {
-            Value::String(text) => Some(text.clone()),
-            Value::Int(number) => Some(number.to_string()),
-            Value::Float(number) => Some(number.to_string()),
-            Value::Bool(flag) => Some(flag.to_string()),
-            Value::Null => None,
-            Value::List(_) | Value::Map(_) => {
-                self.error("must be a single value");
-                None
-            }
+        if matches!(self.node.value, Value::List(_) | Value::Map(_)) {
+            self.error("must be a single value");
         }
+        self.node.scalar_text().map(String::from)
     }
 
     pub(super) fn text(&self, key: &str) -> Option<String> {

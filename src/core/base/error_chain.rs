@@ -18,6 +18,12 @@ pub fn format(error: &dyn Error) -> String {
     out
 }
 
+/// Formats as `context: error: cause`.
+#[must_use]
+pub fn with_context(context: &str, error: &dyn Error) -> String {
+    format!("{context}: {}", format(error))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

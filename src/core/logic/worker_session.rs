@@ -240,12 +240,6 @@ impl WorkerSession {
         self.shutdown = Some(Shutdown { reason, deadline, was_leader, notification });
     }
 
-    /// The reason of the shutdown in progress.
-    #[must_use]
-    pub fn shutdown_reason(&self) -> Option<ShutdownReason> {
-        self.shutdown.map(|shutdown| shutdown.reason)
-    }
-
     /// Advances the shutdown. Returns true once leadership is transferred and the leader is
     /// notified, or at the timeout. `leading` is this node's manager while it is the leader.
     pub fn poll_shutdown(

@@ -103,15 +103,8 @@ pub struct Secret {
     pub as_written: AsWritten,
 }
 
-impl fmt::Debug for Secret {
-    /// Omits the data, to keep it out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Secret")
-            .field("id", &self.id)
-            .field("name", &self.name)
-            .finish_non_exhaustive()
-    }
-}
+// Omits the data, to keep it out of logs.
+impl_debug!(Secret { id, name, .. });
 
 /// A config as the store holds it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,15 +124,8 @@ pub struct Config {
     pub as_written: AsWritten,
 }
 
-impl fmt::Debug for Config {
-    /// Omits the data, which can be large.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Config")
-            .field("id", &self.id)
-            .field("name", &self.name)
-            .finish_non_exhaustive()
-    }
-}
+// Omits the data, which can be large.
+impl_debug!(Config { id, name, .. });
 
 /// A secret or config that is mounted as a file in a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

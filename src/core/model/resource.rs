@@ -25,14 +25,8 @@ pub struct Resource {
     pub payload: Vec<u8>,
 }
 
-impl std::fmt::Debug for Resource {
-    /// Omits the payload, which may hold keys or registry credentials.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut out = f.debug_struct("Resource");
-        out.field("id", &self.id).field("kind", &self.kind).field("name", &self.name);
-        out.finish_non_exhaustive()
-    }
-}
+// Omits the payload, which may hold keys or registry credentials.
+impl_debug!(Resource { id, kind, name, .. });
 
 /// A generic resource that a node has or a task was given (swarmkit `api/types.proto`
 /// GenericResource).

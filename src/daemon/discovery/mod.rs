@@ -100,7 +100,7 @@ impl Discovery {
     pub(crate) fn load(host: Arc<Host>, node: NodeId) -> Self {
         let StoredGossip { keys, peers } =
             node_files::read_gossip(&host.data).unwrap_or_else(|err| {
-                log::warn!("cannot read the gossip keys: {}", error_chain::format(&err));
+                log_chain!(warn, err, "cannot read the gossip keys");
                 StoredGossip::default()
             });
         Self {
@@ -361,9 +361,7 @@ impl Discovery {
     fn publish(&self, key: &str, value: Option<impl ToString>) {
         let Some(gossip) = &self.gossip else { return };
         let Some(value) = value else { return gossip.remove(key) };
-        if let Err(err) = gossip.set(key, &value.to_string()) {
-            log::warn!("cannot set the gossip value {key}: {err}");
-        }
+        log_err!(warn, gossip.set(key, &value.to_string()), "cannot set the gossip value {key}");
     }
 
     fn apply_keys(&self) {

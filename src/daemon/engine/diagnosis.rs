@@ -6,10 +6,10 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 
 use super::membership::Membership;
 use super::node::LocalNode;
+use crate::base::sync::Mutex;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::{Handle, SwarmState};
 use crate::daemon::requests::Request;
@@ -92,7 +92,7 @@ impl Diagnosis<'_> {
 
 /// Returns the error of each probe, in order; empty for a probe that succeeded.
 fn run(probes: Vec<Probe<'_>>) -> Vec<String> {
-    let _guard = PROBING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = PROBING.lock();
     let executor = smol::LocalExecutor::new();
     let (mut probes, mut errors) = (probes.into_iter().peekable(), Vec::new());
     while probes.peek().is_some() {

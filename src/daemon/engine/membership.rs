@@ -1,7 +1,6 @@
 //! Takes this node into a swarm and out of it.
 
 use std::net::SocketAddr;
-use std::sync::PoisonError;
 
 use crate::base::error_chain;
 use crate::base::id::NodeId;
@@ -72,7 +71,7 @@ pub trait Membership {
 
 impl Membership for Handle {
     fn swarm(&self) -> SwarmState {
-        self.shared.swarm.read().unwrap_or_else(PoisonError::into_inner).0
+        self.shared.swarm.read().0
     }
 
     fn init(&self, mut request: InitRequest) -> Result<NodeId, RequestError> {

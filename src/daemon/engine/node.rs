@@ -1,6 +1,6 @@
 //! Describes this node: its host, its problems and its counters.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::diagnosis::Diagnosis;
@@ -73,7 +73,7 @@ impl LocalNode for Handle {
     }
 
     fn warnings(&self) -> Vec<Warning> {
-        let refused = self.shared.refused_ports.read().unwrap_or_else(PoisonError::into_inner);
+        let refused = self.shared.refused_ports.read();
         let ports = refused.iter().map(|RefusedPort { key, reason }| Warning {
             kind: KIND_PORT.to_owned(),
             text: format!("port {key} is not published on this node: {reason}"),
@@ -82,8 +82,7 @@ impl LocalNode for Handle {
         // Releases the lock, which the event loop needs, before the slow calls below.
         let ports: Vec<Warning> = ports.collect();
         drop(refused);
-        let refusal =
-            self.shared.session_rejection.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let refusal = self.shared.session_rejection.read().clone();
         let disk = self.shared.host.images.disk_space().ok().and_then(image_gc::warning);
         let network = self.shared.host.net.warnings();
         let floating_ip = floating_ip::read_warning(&self.shared.host.proxy_config.exec_root);

@@ -1,7 +1,6 @@
 //! Decodes the events of the RPC thread into the node's inputs, and answers its queries.
 
 use super::{EventLoop, known_nodes};
-use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::manager::callers;
 use crate::daemon::rpc::{Rpc, RpcEvent, respond};
@@ -27,10 +26,7 @@ impl EventLoop {
         match event {
             RpcEvent::Raft { from, bytes } => match codec::decode_message(&bytes) {
                 Ok(message) => return Some(Input::Manager(Peer { from, message })),
-                Err(err) => log::warn!(
-                    "invalid Raft message from node {from}: {}",
-                    error_chain::format(&err)
-                ),
+                Err(err) => log_chain!(warn, err, "invalid Raft message from node {from}"),
             },
             RpcEvent::Reachable { peer } => return Some(Input::Manager(Reachable { peer })),
             RpcEvent::NodeReturned(node) => return Some(Input::Manager(NodeReturned(node))),

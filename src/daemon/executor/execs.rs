@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_channel::{Receiver, Sender};
-use async_io::Timer;
 use smol::future::or;
 
 use crate::base::error_chain;
+use crate::host::peers::with_timeout;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::exec::{
     ExecError, ExitHandle, Input, Output, OutputChunk, Process, Terminal,
@@ -111,11 +111,9 @@ async fn forward_output(
     };
     let mut drained = 0;
     while drained < DRAIN_BYTES_MAX {
-        let idle = async {
-            Timer::after(DRAIN_IDLE_TIMEOUT).await;
-            None
+        let Some(chunk) = with_timeout(DRAIN_IDLE_TIMEOUT, output.next()).await.flatten() else {
+            break;
         };
-        let Some(chunk) = or(output.next(), idle).await else { break };
         let (OutputChunk::Stdout(bytes) | OutputChunk::Stderr(bytes)) = &chunk;
         drained += bytes.len();
         forward_chunk(chunk, output_tx, detach_rx).await;
@@ -140,9 +138,7 @@ async fn forward_chunk(
 }
 
 async fn send(output_tx: &Sender<ExecMessage>, message: ExecMessage) {
-    if output_tx.send(message).await.is_err() {
-        log::trace!("the exec client has disconnected");
-    }
+    log_unsent!(trace, output_tx.send(message).await, "the exec client has disconnected");
 }
 
 /// Forwards the user's input to the process.

@@ -1,6 +1,5 @@
 //! Resolves a task's health check and runs its probes.
 
-use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::base::time::Span;
 use crate::daemon::executor::actions::ActionRunner;
@@ -46,10 +45,7 @@ impl ActionRunner {
             Ok(runtime::ProbeResult::TimedOut) => ProbeResult::TimedOut,
             Ok(runtime::ProbeResult::ContainerExited) => ProbeResult::NotRun,
             Err(err) => {
-                log::warn!(
-                    "cannot run the health check of task {task}: {}",
-                    error_chain::format(&err)
-                );
+                log_chain!(warn, err, "cannot run the health check of task {task}");
                 ProbeResult::NotRun
             }
         }

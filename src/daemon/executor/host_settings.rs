@@ -7,14 +7,14 @@
 use std::future::pending;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::{block_on, or};
 
 use super::task_net::{HOSTS_FILE, RESOLV_CONF_FILE, host_network_hosts, resolv_conf};
-use crate::base::error_chain;
+use crate::base::sync::Mutex;
 use crate::daemon::host::Host;
 use crate::daemon::storage::records::{self, TaskRecord};
 use crate::host::disk::layout::DataRoot;
@@ -113,9 +113,7 @@ impl HostSettings {
     }
 
     fn update_mtu(&self) {
-        if let Err(err) = self.net.update_mtu() {
-            log::warn!("cannot apply the uplink's MTU: {}", error_chain::format(&err));
-        }
+        log_err_chain!(warn, self.net.update_mtu(), "cannot apply the uplink's MTU");
     }
 
     fn update_all_files(&self) {
@@ -134,7 +132,7 @@ impl HostSettings {
 
     /// Updates the task's files that are derived from the host's.
     pub(super) fn update_files(&self, task: &Task, networks: &[Network]) {
-        let _lock = self.files_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = self.files_lock.lock();
         let update = |name: &str, text: String| {
             if let Err(err) = self.runtime.update_etc_file(task.id, name, &text) {
                 log::warn!("cannot update /etc/{name} of task {}: {err}", task.id);

@@ -10,7 +10,6 @@ use super::host_settings::WatchGuard;
 use super::pool::ActionPool;
 use super::proxy_client::ProxyClient;
 use crate::base::collections::BTreeSet;
-use crate::base::error_chain;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Span, Time};
 use crate::daemon::error::Fatal;
@@ -66,7 +65,7 @@ impl LocalWorker {
         let recorded: BTreeSet<TaskId> = tasks.iter().map(|it| it.task.id).collect();
         match host.net.retain(&(&recorded | &unrecorded)) {
             Ok(removed) => removed.iter().for_each(|what| log::info!("removed leftover {what}")),
-            Err(err) => log::warn!("cannot remove leftovers: {}", error_chain::format(&err)),
+            Err(err) => log_chain!(warn, err, "cannot remove leftovers"),
         }
         let mesh_cache = host.mesh_cache();
         let virtual_ips = VirtualIps::load(&host.data, host.state_writer.clone());

@@ -7,14 +7,15 @@ mod peer;
 
 use std::fmt::Debug;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use async_channel::Receiver;
 use smol::future::block_on;
 
 use self::peer::NodePeer;
+use crate::base::sync::RwLock;
 use crate::host::images::{
     Credentials, Holding, ImageError, ImageRecord, ImageStore, Peer, PeerCopies, PullEvent,
 };
@@ -83,7 +84,7 @@ impl Fetcher {
 
     /// Connects the fetcher to the cluster that the node is in, or disconnects it.
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<dyn Cluster>>) {
-        *self.cluster.write().unwrap_or_else(PoisonError::into_inner) = cluster;
+        *self.cluster.write() = cluster;
     }
 
     /// Fetches the image `name`, which parses as `reference`. Blocks.
@@ -94,7 +95,7 @@ impl Fetcher {
         cancelled: &AtomicBool,
         report: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord, Box<FetchError>> {
-        let cluster = self.cluster.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let cluster = self.cluster.read().clone();
         let progress = Arc::clone(&self.progress);
         let fetch = cluster.map(|cluster| Fetch { cluster, name, cancelled, progress });
         let located = fetch.as_ref().ok_or_else(String::new).and_then(|fetch| {

@@ -121,20 +121,10 @@ impl Host {
         }
         let issued = response?;
         let verified = issued.credentials.verified().identity;
-        let node_identity = Identity {
-            node: verified.node,
-            cluster: verified.cluster,
-            listen,
-            leaving: false,
-            external_address: identity::is_external_address(&advertise),
-            advertise,
-        };
+        let node_identity = Identity::new(verified.node, verified.cluster, advertise, listen);
         if let Err(failure) = self.persist_join(&node_identity, &issued) {
             if let Err(err) = node_files::remove(&self.data) {
-                log::warn!(
-                    "cannot remove node credentials after a failed join: {}",
-                    error_chain::format(&err)
-                );
+                log_chain!(warn, err, "cannot remove node credentials after a failed join");
             }
             withdraw(&issued.credentials, &issued.managers).await;
             return Err(failure);
@@ -241,11 +231,7 @@ async fn withdraw(credentials: &Credentials, managers: &[ManagerAddress]) {
         }
         false
     };
-    let timeout = async {
-        Timer::after(WITHDRAW_TIMEOUT).await;
-        false
-    };
-    if !smol::future::or(notify, timeout).await {
+    if peers::with_timeout(WITHDRAW_TIMEOUT, Box::pin(notify)).await != Some(true) {
         log::warn!("cannot notify the swarm that this node abandoned its join: remove it there");
     }
 }

@@ -31,9 +31,7 @@ pub(super) async fn leave(
     // A pending write of the identity would clear the flag.
     host.state_writer.flush();
     identity.leaving = true;
-    if let Err(err) = identity.write(host.data.path()) {
-        log::warn!("cannot mark the node as leaving: {}", error_chain::format(&err));
-    }
+    log_err_chain!(warn, identity.write(host.data.path()), "cannot mark the node as leaving");
     // Running actions could otherwise create resources during the cleanup. One that outlasts the
     // timeout, such as a pull from an unresponsive registry, creates nothing afterwards.
     or(cancel_actions(actions, events, stop_requested), async {

@@ -90,9 +90,7 @@ impl Lifecycle<'_> {
             }
         };
         // The daemon may have stopped between enabling autolock and deleting the copies.
-        if let Err(err) = host.sealed.clear() {
-            log::error!("cannot remove the sealed secrets: {}", error_chain::format(&err));
-        }
+        log_err_chain!(error, host.sealed.clear(), "cannot remove the sealed secrets");
         let worker =
             LocalWorker::start(host, identity.node, Sink::new(&shared.events), |_task| None)?;
         shared.publish(SwarmState::Locked, None);

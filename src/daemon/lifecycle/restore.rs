@@ -7,8 +7,7 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use async_io::Timer;
-use smol::future::{or, poll_fn};
+use smol::future::poll_fn;
 
 use crate::base::error_chain;
 use crate::base::id::NodeId;
@@ -20,7 +19,7 @@ use crate::daemon::security::{autolock, certificates};
 use crate::daemon::storage::identity::{self, Identity};
 use crate::daemon::storage::{log_thread, node_files};
 use crate::host::os::{clock, entropy};
-use crate::host::peers::{Clocks, DialError, Endpoint, ExpectedPeer, resolve};
+use crate::host::peers::{Clocks, DialError, Endpoint, ExpectedPeer, resolve, with_timeout};
 use crate::host::pki::{Credentials, Trust};
 use crate::host::secrets::vault::{Vault, VaultStatus};
 use crate::logic::raft::codec;
@@ -53,14 +52,7 @@ pub(super) async fn restore(
     let addresses = identity::addresses(&InitRequest { advertise, listen, ..Default::default() });
     let (advertise, listen) = addresses.map_err(RequestError::Invalid)?;
     let id = entropy::u128().map_err(|err| failed(&Fatal::new("cannot generate an id", err)))?;
-    let identity = Identity {
-        node: NodeId::new(id),
-        cluster: cluster.id,
-        external_address: identity::is_external_address(&advertise),
-        advertise,
-        listen,
-        leaving: false,
-    };
+    let identity = Identity::new(NodeId::new(id), cluster.id, advertise, listen);
     let credentials = certificates::restored_credentials(&store, identity.node)
         .map_err(|err| unusable(&error_chain::format(&err)))?;
     if !force {
@@ -127,11 +119,9 @@ async fn check_managers_are_gone(
         });
         if manager.is_some() || probes.is_empty() { Poll::Ready(manager) } else { Poll::Pending }
     });
-    let timeout = async {
-        Timer::after(MANAGER_TIMEOUT).await;
-        None
+    let Some(node) = with_timeout(MANAGER_TIMEOUT, first_manager).await.flatten() else {
+        return Ok(());
     };
-    let Some(node) = or(first_manager, timeout).await else { return Ok(()) };
     Err(RequestError::Invalid(format!(
         "manager {} of this swarm still runs at {}, and a restore would discard its newer state. \
          If it has no quorum, run 'skep init --force-new-cluster' on it. To restore anyway, add \

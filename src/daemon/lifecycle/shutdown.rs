@@ -18,7 +18,6 @@ use async_io::Timer;
 use smol::future::or;
 
 use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::daemon::event::Event;
 use crate::daemon::executor::ExecutorEvent;
@@ -97,10 +96,7 @@ impl Host {
             let running = match self.runtime.discover() {
                 Ok(found) => found,
                 Err(err) => {
-                    return log::error!(
-                        "cannot list the running containers: {}",
-                        error_chain::format(&err)
-                    );
+                    return log_chain!(error, err, "cannot list the running containers");
                 }
             };
             let running = running.into_iter().filter(|found| is_running(&found.state));
@@ -140,10 +136,7 @@ impl Host {
                 .and_then(|record| record.task.spec.container.stop_grace)
                 .map_or(DEFAULT_GRACE, |grace| grace.as_std()),
             Err(err) => {
-                log::warn!(
-                    "cannot read the grace period of task {task}: {}",
-                    error_chain::format(&err)
-                );
+                log_chain!(warn, err, "cannot read the grace period of task {task}");
                 DEFAULT_GRACE
             }
         }
@@ -160,9 +153,7 @@ impl Host {
     ) {
         let runtime = Arc::clone(&self.runtime);
         smol::unblock(move || {
-            if let Err(err) = signal(&runtime, task) {
-                log::warn!("cannot stop task {task}: {}", error_chain::format(&err));
-            }
+            log_err_chain!(warn, signal(&runtime, task), "cannot stop task {task}");
         })
         .detach();
     }

@@ -17,9 +17,7 @@ use crate::host::pki::Credentials;
 impl Host {
     /// Removes the kernel network state of a daemon that is not in a swarm.
     pub(crate) fn close(&self) {
-        if let Err(err) = self.net.teardown_all() {
-            log::warn!("cannot remove the nftables rules: {}", error_chain::format(&err));
-        }
+        log_err_chain!(warn, self.net.teardown_all(), "cannot remove the nftables rules");
     }
 
     /// Removes leftovers of a swarm that this node is no longer in. `leaving` means that a `leave`
@@ -74,20 +72,12 @@ impl Host {
             entropy::u128()
                 .map_err(|err| RequestError::Host(format!("cannot generate {what} id: {err}")))
         };
-        let new_identity = Identity {
-            node: NodeId::new(random("a node")?),
-            cluster: ClusterId::new(random("a cluster")?),
-            external_address: identity::is_external_address(&advertise),
-            advertise,
-            listen,
-            leaving: false,
-        };
+        let node = NodeId::new(random("a node")?);
+        let cluster = ClusterId::new(random("a cluster")?);
+        let new_identity = Identity::new(node, cluster, advertise, listen);
         // Credentials left by an interrupted join belong to another cluster.
         node_files::remove(&self.data).map_err(|err| {
-            RequestError::Host(format!(
-                "cannot remove an old certificate: {}",
-                error_chain::format(&err)
-            ))
+            RequestError::Host(error_chain::with_context("cannot remove an old certificate", &err))
         })?;
         self.persist_identity(&new_identity)?;
         Ok(new_identity)
@@ -97,10 +87,7 @@ impl Host {
     pub(crate) fn persist_identity(&self, new_identity: &Identity) -> Result<(), RequestError> {
         self.had_swarm.store(true, Ordering::Relaxed);
         new_identity.write(self.data.path()).map_err(|err| {
-            RequestError::Host(format!(
-                "cannot persist the node identity: {}",
-                error_chain::format(&err)
-            ))
+            RequestError::Host(error_chain::with_context("cannot persist the node identity", &err))
         })
     }
 

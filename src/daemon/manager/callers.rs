@@ -117,8 +117,7 @@ pub(crate) fn forward(
 
 /// Decodes the leader's response to a forwarded command.
 pub(crate) fn decode_response(bytes: &[u8]) -> CommandResult {
-    let invalid =
-        |err| format!("cannot decode the leader's response: {}", error_chain::format(&err));
+    let invalid = |err| error_chain::with_context("cannot decode the leader's response", &err);
     wire::decode_response(bytes).map_err(|err| CommandError::Busy(invalid(err)))?.into_reply()
 }
 
@@ -131,6 +130,6 @@ fn respond_to_manager(responder: &Sender<Vec<u8>>, node: &Node, result: CommandR
     let level = node.manager().map_or(BASE_LEVEL, cluster_level);
     match wire::encode_response(&CommandResponse::new(result), level) {
         Ok(bytes) => respond(responder, bytes),
-        Err(err) => log::warn!("cannot respond to another manager: {}", error_chain::format(&err)),
+        Err(err) => log_chain!(warn, err, "cannot respond to another manager"),
     }
 }

@@ -139,10 +139,7 @@ impl Files {
                     log::warn!("{}", error_chain::format(&err));
                 }
                 if let Err(err) = self.vault.disable_after_demotion() {
-                    log::error!(
-                        "cannot store this node's keys unlocked: {}",
-                        error_chain::format(&err)
-                    );
+                    log_chain!(error, err, "cannot store this node's keys unlocked");
                 }
                 (StorageResult::LogDeleted, None)
             }

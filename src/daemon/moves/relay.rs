@@ -96,9 +96,7 @@ fn forward(
         let is_done = message == Message::Done;
         let written = write_frame(&mut output, &message, reader.data())
             .and_then(|()| if is_done || reader.is_drained() { output.flush() } else { Ok(()) });
-        if let Err(error) = written {
-            log::trace!("cannot relay a message of node {node}: {error}");
-        }
+        log_err!(trace, written, "cannot relay a message of node {node}");
         if is_done {
             return Ok(());
         }

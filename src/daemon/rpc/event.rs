@@ -24,9 +24,7 @@ pub(crate) type PeerResponder<T> = Sender<Result<T, Refusal>>;
 
 /// Answers an event. A caller that has disconnected is not an error.
 pub(crate) fn respond<T>(responder: &Sender<T>, response: T) {
-    if responder.try_send(response).is_err() {
-        log::debug!("a call was cancelled before its response");
-    }
+    log_unsent!(debug, responder.try_send(response), "a call was cancelled before its response");
 }
 
 #[derive(Debug)]

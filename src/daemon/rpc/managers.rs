@@ -8,7 +8,6 @@ use std::time::Duration;
 use async_io::Timer;
 
 use super::{ManagerDirectory, RpcEvent, Shared};
-use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::host::peers::{
@@ -35,11 +34,11 @@ pub(super) async fn maintain_raft_connection(
 ) {
     let (mut wait, mut redialled_early) = (RETRY_MIN, false);
     while !outbox_rx.is_closed() {
-        let address = shared.directory().managers.get(&node).cloned();
+        let address = shared.directory.lock().managers.get(&node).cloned();
         let Some(address) = address else { return };
         let manager = ManagerAddress { node, address };
         let dialled = Box::pin(dial(&shared, &manager, Call::Raft));
-        let mut opened = shared.directory().incoming(node).opened;
+        let mut opened = shared.directory.lock().incoming(node).opened;
         // An incoming connection shows that the manager is back, so a pending SYN or a retry wait
         // is cut short. Only once: two managers that dial at the same time must both finish.
         let has_connected = |directory: &ManagerDirectory| {
@@ -53,7 +52,7 @@ pub(super) async fn maintain_raft_connection(
                 wait = RETRY_MIN;
                 outbox_rx.clear();
                 log::info!("connected to the manager of node {node}");
-                let losses = shared.directory().incoming(node).after_loss;
+                let losses = shared.directory.lock().incoming(node).after_loss;
                 shared.send_event(RpcEvent::Reachable { peer: node }).await;
                 let is_stale =
                     |directory: &ManagerDirectory| directory.incoming(node).after_loss != losses;
@@ -61,14 +60,12 @@ pub(super) async fn maintain_raft_connection(
                 match shared.unless_obsolete(is_stale, result).await {
                     None => continue,
                     Some(Ok(())) => return,
-                    Some(Err(err)) => {
-                        log::info!("the manager of node {node}: {}", error_chain::format(&err));
-                    }
+                    Some(Err(err)) => log_chain!(info, err, "the manager of node {node}"),
                 }
-                opened = shared.directory().incoming(node).opened;
+                opened = shared.directory.lock().incoming(node).opened;
             }
             Some(Err(err)) => {
-                log::debug!("the manager of node {node}: {}", error_chain::format(&err))
+                log_chain!(debug, err, "the manager of node {node}")
             }
         }
         // Queued messages would be stale by the time of the next connection.
@@ -90,7 +87,7 @@ pub(super) async fn addresses(
 ) -> Result<Vec<SocketAddr>, ResolveError> {
     let port = manager.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let (hint, announced_from) = {
-        let directory = shared.directory();
+        let directory = shared.directory.lock();
         (directory.hints.addresses.get(&manager.node).copied(), directory.announced_from)
     };
     let announced_from = announced_from.map(|ip| SocketAddr::new(ip, port.unwrap_or(PORT)));
@@ -158,7 +155,7 @@ pub(super) async fn call_any_address<T>(
 /// any sender from an older epoch, so this injects a message from it with epoch 0.
 pub(super) fn handle_former_manager(shared: &Shared, node: NodeId, from: IpAddr) {
     {
-        let (mut directory, now) = (shared.directory(), shared.clock.mono());
+        let (mut directory, now) = (shared.directory.lock(), shared.clock.mono());
         directory.callers.insert(node, from);
         directory.former.retain(|_, until| now < *until);
         if directory.former.contains_key(&node) {
@@ -178,7 +175,7 @@ pub(super) fn handle_former_manager(shared: &Shared, node: NodeId, from: IpAddr)
 /// recipient's Raft decides whether that applies to it.
 pub(super) async fn send_stale_epoch(shared: Arc<Shared>, node: NodeId, bytes: Vec<u8>) {
     let address = {
-        let directory = shared.directory();
+        let directory = shared.directory.lock();
         let Some(ip) = directory.callers.get(&node).copied() else { return };
         // Its port is no longer known, so assume the same as this node's.
         let port = directory.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -191,15 +188,16 @@ pub(super) async fn send_stale_epoch(shared: Arc<Shared>, node: NodeId, bytes: V
                 Ok(()) => {
                     log::debug!("notified former manager {node} of the current epoch");
                     shared
-                        .directory()
+                        .directory
+                        .lock()
                         .former
                         .insert(node, shared.clock.mono() + FORMER_NOTIFIED_DELAY);
                     connection.sender.close().await;
                 }
-                Err(err) => log::debug!("node {node}: {}", error_chain::format(&err)),
+                Err(err) => log_chain!(debug, err, "node {node}"),
             }
         }
-        Err(err) => log::debug!("node {node}, which was a manager: {}", error_chain::format(&err)),
+        Err(err) => log_chain!(debug, err, "node {node}, which was a manager"),
     }
 }
 

@@ -30,8 +30,8 @@ mod watch;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender;
@@ -45,8 +45,8 @@ pub(crate) use self::event::{
     IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent, respond,
 };
 pub use self::thread::RpcClient;
-use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
+use crate::base::sync::Mutex;
 use crate::daemon::images::Fetcher;
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::stale_images::StaleImages;
@@ -236,10 +236,7 @@ impl Rpc {
         let bytes = match codec::encode_message(message) {
             Ok(bytes) => bytes,
             Err(err) => {
-                return log::error!(
-                    "cannot send a message to node {to}: {}",
-                    error_chain::format(&err)
-                );
+                return log_chain!(error, err, "cannot send a message to node {to}");
             }
         };
         let sent = match self.outboxes.get(&to) {
@@ -257,7 +254,7 @@ impl Rpc {
     /// Notifies a manager from before a restore that the cluster is in a newer epoch.
     pub(crate) fn retire_manager(&self, manager: &ManagerAddress, epoch: u64) {
         let Ok(address) = manager.address.parse::<SocketAddr>() else { return };
-        self.shared.directory().callers.insert(manager.node, address.ip());
+        self.shared.directory.lock().callers.insert(manager.node, address.ip());
         self.send_raft(
             manager.node,
             &raft::Message { epoch, term: 0, body: raft::Body::StaleEpoch },
@@ -283,7 +280,7 @@ impl Rpc {
         let managers: BTreeMap<NodeId, String> =
             others.map(|it| (it.node, it.address.clone())).collect();
         // Drop the connections to managers that moved or were removed.
-        let before = self.shared.directory().managers.clone();
+        let before = self.shared.directory.lock().managers.clone();
         self.outboxes.retain(|node, _| {
             is_manager && managers.contains_key(node) && managers.get(node) == before.get(node)
         });
@@ -331,7 +328,7 @@ impl Rpc {
     /// Sends the node's description to the leader if it has changed. A leader of the first release
     /// accepts one only at the start of a session, so the session restarts for it.
     pub(crate) fn describe(&self, description: NodeDescription, session: Option<&Outbox>) {
-        let directory = self.shared.directory().clone();
+        let directory = self.shared.directory.lock().clone();
         let description = NodeDescription { outbound_only: directory.outbound_only, ..description };
         if directory.sent_description.is_none_or(|sent| *sent == description) {
             return;
@@ -344,7 +341,7 @@ impl Rpc {
             })
         });
         if sent {
-            self.shared.directory().sent_description = Some(Arc::new(description));
+            self.shared.directory.lock().sent_description = Some(Arc::new(description));
         } else {
             self.update_directory(|directory| directory.renewals += 1);
         }
@@ -352,24 +349,24 @@ impl Rpc {
 
     /// Restores the last result of the reachability probe after a restart of the daemon.
     pub(crate) fn set_outbound_only(&self, lan_address: Option<SocketAddr>) {
-        self.shared.directory().outbound_only = lan_address;
+        self.shared.directory.lock().outbound_only = lan_address;
     }
 
     /// Sets the fence that the next session reports.
     pub(crate) fn set_fence(&self, fence: crate::model::cluster::Fence) {
-        self.shared.directory().fence = fence;
+        self.shared.directory.lock().fence = fence;
     }
 
     /// Sets the hints from gossip.
     pub(crate) fn set_hints(&self, hints: Hints) {
-        if self.shared.directory().hints != hints {
+        if self.shared.directory.lock().hints != hints {
             self.update_directory(|directory| directory.hints = hints);
         }
     }
 
     /// The current leader and its address.
     pub(crate) fn leader(&self) -> Option<ManagerAddress> {
-        self.shared.directory().leader()
+        self.shared.directory.lock().leader()
     }
 
     /// Forwards a command. The response arrives as [`RpcEvent::ForwardResponse`]. Returns false if it cannot
@@ -402,7 +399,7 @@ impl Rpc {
     /// the write receives them again.
     fn install_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
         self.shared.endpoint.trust().set_roots(roots.clone())?;
-        let mut credentials = self.shared.credentials();
+        let mut credentials = self.shared.credentials.lock();
         // If these roots did not issue the current certificate, they are persisted with the next
         // one.
         if credentials.roots() != roots
@@ -419,10 +416,8 @@ impl Rpc {
     /// Parses and installs the roots (DER) from the leader or the store.
     pub(crate) fn set_roots(&self, roots: Vec<Vec<u8>>) {
         let roots: Result<Vec<Root>, _> = roots.into_iter().map(Root::parse).collect();
-        if let Err(err) = roots.and_then(|roots| self.install_roots(roots)) {
-            let err = error_chain::format(&err);
-            log::error!("cannot use the swarm's root certificates: {err}");
-        }
+        let installed = roots.and_then(|roots| self.install_roots(roots));
+        log_err_chain!(error, installed, "cannot use the swarm's root certificates");
     }
 
     /// What the proxy needs for its tunnels: credentials, trusted roots and removed nodes.
@@ -443,12 +438,12 @@ impl Rpc {
 
     /// The root and issue time of the current certificate.
     pub(crate) fn certificate_id(&self) -> CertificateId {
-        let verified = self.shared.credentials().verified();
+        let verified = self.shared.credentials.lock().verified();
         CertificateId { root: verified.root, issued: verified.validity.not_before }
     }
 
     pub(crate) fn credentials(&self) -> Credentials {
-        self.shared.credentials().clone()
+        self.shared.credentials.lock().clone()
     }
 
     /// Closes all connections and joins the thread.
@@ -467,20 +462,12 @@ impl Rpc {
     }
 
     fn update_directory(&self, update: impl FnOnce(&mut ManagerDirectory)) {
-        update(&mut self.shared.directory());
+        update(&mut self.shared.directory.lock());
         self.shared.wake();
     }
 }
 
 impl Shared {
-    fn directory(&self) -> MutexGuard<'_, ManagerDirectory> {
-        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn credentials(&self) -> MutexGuard<'_, Credentials> {
-        self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs `work`, but gives `None` as soon as the directory makes it obsolete. A call to a lost node
     /// would otherwise last until its timeout.
     async fn unless_obsolete<T>(
@@ -489,7 +476,7 @@ impl Shared {
         work: impl Future<Output = T>,
     ) -> Option<T> {
         let obsolete = async {
-            self.watch.until(|| is_obsolete(&self.directory())).await;
+            self.watch.until(|| is_obsolete(&self.directory.lock())).await;
             None
         };
         smol::future::or(async { Some(work.await) }, obsolete).await
@@ -498,9 +485,7 @@ impl Shared {
     fn wake(&self) {
         self.watch.notify();
         // One pending notification is enough.
-        if self.changed.try_send(()).is_err() {
-            log::trace!("the session task is already notified");
-        }
+        log_unsent!(trace, self.changed.try_send(()), "the session task is already notified");
     }
 
     fn next_session_number(&self) -> u64 {
@@ -521,6 +506,6 @@ impl Shared {
 
     /// A refusal that redirects to the leader.
     fn not_leader(&self) -> Refusal {
-        Refusal::NotLeader { leader: self.directory().leader() }
+        Refusal::NotLeader { leader: self.directory.lock().leader() }
     }
 }

@@ -7,7 +7,6 @@ use async_io::Timer;
 
 use super::managers::{self, CallError};
 use super::{RpcEvent, Shared};
-use crate::base::error_chain;
 use crate::base::time::Span;
 use crate::host::os::clock;
 use crate::host::peers::{self, DialError};
@@ -30,7 +29,7 @@ pub(super) async fn renew_periodically(shared: Arc<Shared>) {
     let mut previous = None;
     loop {
         let current = {
-            let credentials = shared.credentials();
+            let credentials = shared.credentials.lock();
             let (validity, received) = (credentials.verified().validity, credentials.received());
             CurrentCertificate { validity, received, elapsed: Span::ZERO }
         };
@@ -78,9 +77,9 @@ pub(super) async fn renew(shared: Arc<Shared>) {
 /// Persists the current certificate and roots.
 pub(super) async fn persist_credentials(shared: Arc<Shared>) {
     let _guard = shared.writing.lock().await;
-    let (vault, to_store) = (shared.vault.clone(), shared.credentials().clone());
+    let (vault, to_store) = (shared.vault.clone(), shared.credentials.lock().clone());
     if let Err(err) = smol::unblock(move || vault.persist_credentials(&to_store)).await {
-        log::error!("cannot persist the swarm's root certificates: {}", error_chain::format(&err));
+        log_chain!(error, err, "cannot persist the swarm's root certificates");
     }
 }
 
@@ -90,13 +89,13 @@ pub(super) async fn renew_now(shared: &Shared, issuers: Issuers) -> bool {
     match Box::pin(renewed(shared, issuers)).await {
         Ok(role) => {
             log::info!("this node has a new certificate");
-            shared.directory().renewals += 1;
+            shared.directory.lock().renewals += 1;
             shared.wake();
             shared.send_event(RpcEvent::Renewed { role }).await;
             true
         }
         Err(err) => {
-            log::warn!("cannot renew the certificate: {}", error_chain::format(&err));
+            log_chain!(warn, err, "cannot renew the certificate");
             false
         }
     }
@@ -107,7 +106,7 @@ async fn renewed(
     issuers: Issuers,
 ) -> Result<crate::model::node::Role, RenewError> {
     let key = NodeKey::generate()?;
-    let is_leader = shared.directory().is_leader;
+    let is_leader = shared.directory.lock().is_leader;
     let credentials = if is_leader {
         let csr = key.create_csr()?;
         let (responder, response_rx) = async_channel::bounded(1);
@@ -126,7 +125,7 @@ async fn renewed(
     shared.endpoint.trust().set_roots(credentials.roots().to_vec())?;
     shared.endpoint.replace_credentials(&credentials)?;
     let role = credentials.verified().identity.role;
-    *shared.credentials() = credentials;
+    *shared.credentials.lock() = credentials;
     Ok(role)
 }
 
@@ -136,7 +135,7 @@ async fn request_from_leader(
     key: &NodeKey,
     issuers: Issuers,
 ) -> Result<Credentials, RenewError> {
-    let directory = shared.directory().clone();
+    let directory = shared.directory.lock().clone();
     let all = directory.managers.iter();
     let all = all.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
     let mut failed = RenewError::Call(CallError::NoAddress);

@@ -4,13 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_io::Timer;
 use smol::future::or;
 
 use super::{RpcEvent, Shared, managers};
 use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
-use crate::host::peers::{is_host_up, resolve};
+use crate::host::peers::{is_host_up, resolve, with_timeout};
 use crate::model::protocol::peer::ManagerAddress;
 use crate::model::protocol::tunnel;
 
@@ -27,7 +26,7 @@ pub(super) async fn forward(
     leader: NodeId,
     bytes: Vec<u8>,
 ) {
-    let address = shared.directory().managers.get(&leader).cloned();
+    let address = shared.directory.lock().managers.get(&leader).cloned();
     let mut response = None;
     if let Some(address) = address {
         let manager = ManagerAddress { node: leader, address };
@@ -48,14 +47,14 @@ pub(super) async fn forward(
                             break;
                         }
                         Some(Err(err)) => {
-                            log::debug!("cannot forward a command: {}", error_chain::format(&err))
+                            log_chain!(debug, err, "cannot forward a command")
                         }
                         // The event loop sends the command again, to the new leader.
                         None => break,
                     }
                 }
             }
-            Err(err) => log::debug!("cannot forward a command: {}", error_chain::format(&err)),
+            Err(err) => log_chain!(debug, err, "cannot forward a command"),
         }
     }
     shared.send_event(RpcEvent::ForwardResponse { request, response }).await;
@@ -71,13 +70,8 @@ pub(super) async fn probe(shared: Arc<Shared>, node: NodeId, address: String) {
         if !is_host_up(address, PROBE_TIMEOUT).await {
             std::future::pending::<()>().await;
         }
-        true
     };
-    let timeout = async {
-        Timer::after(PROBE_TIMEOUT).await;
-        false
-    };
-    if or(or(responds(*control), responds(mesh)), timeout).await {
+    if with_timeout(PROBE_TIMEOUT, or(responds(*control), responds(mesh))).await.is_some() {
         shared.send_event(RpcEvent::ProbeAnswered { node }).await;
     }
 }

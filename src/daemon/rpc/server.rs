@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::thread::Tasks;
 use super::{IncomingSession, NodeEvent, RpcEvent, Shared, calls, managers};
-use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::host::peers::{
     AuthorizedCall, ConnectionError, FORWARD_IDLE_TIMEOUT, HandshakeError, Incoming, IncomingCall,
@@ -72,11 +71,11 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
     let accepted = match incoming.handshake().await {
         Ok(accepted) => accepted,
         Err(err) => {
-            shared.directory().record_announcement(from.ip().to_canonical());
+            shared.directory.lock().record_announcement(from.ip().to_canonical());
             if let HandshakeError::FormerManager { node, .. } = err {
                 managers::handle_former_manager(&shared, node, from.ip());
             }
-            return log::debug!("{from}: {}", error_chain::format(&err));
+            return log_chain!(debug, err, "{from}");
         }
     };
     let caller = accepted.caller.map(|it| (it.identity.node, it));
@@ -92,9 +91,7 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
             Ok(())
         }
     };
-    if let Err(err) = served {
-        log::debug!("{from}: {}", error_chain::format(&err));
-    }
+    log_err_chain!(debug, served, "{from}");
 }
 
 /// Completes the handshake if this manager is the leader, otherwise redirects the caller.
@@ -102,7 +99,7 @@ async fn accept_as_leader(
     shared: &Shared,
     accepted: AuthorizedCall,
 ) -> Result<Option<IncomingCall>, ConnectionError> {
-    if shared.directory().is_leader {
+    if shared.directory.lock().is_leader {
         return accepted.welcome().await.map(Some);
     }
     accepted.refuse(shared.not_leader()).await;
@@ -152,14 +149,14 @@ async fn raft(
     accepted: AuthorizedCall,
     from: NodeId,
 ) -> Result<(), ConnectionError> {
-    if !shared.directory().is_manager {
+    if !shared.directory.lock().is_manager {
         let text = "this node is not a manager".to_owned();
         accepted.refuse(Refusal::Other(text)).await;
         return Ok(());
     }
-    shared.directory().callers.insert(from, accepted.address.ip());
+    shared.directory.lock().callers.insert(from, accepted.address.ip());
     let call = accepted.welcome().await?;
-    let number = shared.directory().incoming.entry(from).or_default().open();
+    let number = shared.directory.lock().incoming.entry(from).or_default().open();
     shared.watch.notify();
     // Nothing is sent in this direction. The outbox only keeps the connection open.
     let (outbox, outbox_rx) = Outbox::new(call.connection.level());
@@ -173,7 +170,7 @@ async fn raft(
     let result = result.await;
     drop(outbox);
     if !matches!(result, Err(ConnectionError::Timeout(_))) {
-        shared.directory().incoming.entry(from).or_default().close(number);
+        shared.directory.lock().incoming.entry(from).or_default().close(number);
     }
     result
 }
@@ -203,9 +200,7 @@ async fn session(
     let (close_tx, close_rx) = async_channel::bounded(1);
     let close = |reason: &str| {
         log::warn!("closing the session of node {node}: {reason}");
-        if close_tx.try_send(()).is_err() {
-            log::trace!("the session is already closing");
-        }
+        log_unsent!(trace, close_tx.try_send(()), "the session is already closing");
     };
     let (mut parts, mut close_reason, permit) =
         (Vec::new(), CloseReason::Silent, QueuePermit::default());

@@ -21,7 +21,6 @@ use super::directory::SessionLeader;
 use super::managers::{self, CallError};
 use super::renewal;
 use super::{LeaderEvent, ManagerDirectory, RpcEvent, Shared};
-use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::node_info;
@@ -56,8 +55,8 @@ const REDIRECTS_MAX: usize = 4;
 /// session with an error.
 fn description(shared: &Shared, level: u32) -> Vec<u8> {
     let mut description = node_info::current_description(&shared.description, &shared.runtime);
-    description.outbound_only = shared.directory().outbound_only;
-    shared.directory().sent_description = Some(Arc::new(description.clone()));
+    description.outbound_only = shared.directory.lock().outbound_only;
+    shared.directory.lock().sent_description = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()
 }
 
@@ -66,7 +65,7 @@ pub(super) async fn maintain(shared: Arc<Shared>, changes: Receiver<()>) {
     let (mut attempt, mut backoff) = (0, Backoff::default());
     let (mut restarted, mut hinted) = (true, None);
     loop {
-        let directory = shared.directory().clone();
+        let directory = shared.directory.lock().clone();
         restarted &= !directory.is_leader;
         let is_only_manager = directory.is_manager && directory.managers.is_empty();
         if directory.shutting_down || directory.is_leader || is_only_manager {
@@ -148,7 +147,7 @@ async fn run(
     let (outbox, outbox_rx) = Outbox::new(connection.level());
     let can_probe = !directory.is_manager && outbox.level() >= reachability::LEVEL;
     if !can_probe {
-        shared.directory().outbound_only = None;
+        shared.directory.lock().outbound_only = None;
     }
     // Without an earlier result, the first description awaits one. Otherwise the managers would
     // stop relaying for a moment after each reboot.
@@ -157,11 +156,11 @@ async fn run(
         can_probe && restarted && !is_outbound_only && probe_before_registering(shared, peer).await;
     let (description, advertise) =
         (description(shared, outbox.level()), directory.advertise.clone());
-    let fence = shared.directory().fence;
+    let fence = shared.directory.lock().fence;
     if !outbox.push(&Message::Register(Registration { description, advertise, restarted, fence })) {
         return SessionEnd::Failed;
     }
-    shared.directory().session_leader = Some(leader);
+    shared.directory.lock().session_leader = Some(leader);
     shared.send_event(RpcEvent::Leader(number, LeaderEvent::Connected { leader, outbox })).await;
     let (reset_tx, reset) = async_channel::bounded(1);
     let mut receiver = SessionReceiver::new(shared, number, reset_tx);
@@ -194,7 +193,7 @@ async fn run(
             SessionEnd::Refused
         }
         Err(err) => {
-            log::info!("the session with the leader ended: {}", error_chain::format(&err));
+            log_chain!(info, err, "the session with the leader ended");
             SessionEnd::Failed
         }
     };
@@ -211,7 +210,7 @@ async fn probe_before_registering(shared: &Shared, leader: SessionLeader) -> boo
 /// connect to an outbound-only worker to do so.
 async fn offer_local_state(shared: &Shared, leader: SessionLeader) {
     reachability::probe(shared, leader).await;
-    if shared.directory().outbound_only.is_some()
+    if shared.directory.lock().outbound_only.is_some()
         && let Err(err) = local_state::offer(shared, leader).await
     {
         log::debug!("the leader has not read this node's tasks: {err}");
@@ -230,7 +229,7 @@ async fn pause(
     };
     let changed = async {
         while changes.recv().await.is_ok() {
-            let now = shared.directory();
+            let now = shared.directory.lock();
             if now.is_leader || now.leader != directory.leader || now.hints != directory.hints {
                 return;
             }
@@ -285,7 +284,7 @@ async fn connect_to_leader(
             Err(CallError::Dial(DialError::Refused { refusal: Refusal::Removed, .. })) => {
                 return Err(Refusal::Removed);
             }
-            Err(err) => log::debug!("node {}: {}", manager.node, error_chain::format(&err)),
+            Err(err) => log_chain!(debug, err, "node {}", manager.node),
         }
     }
     Err(none())
@@ -301,7 +300,7 @@ async fn until_stale(
 ) -> Result<(), ConnectionError> {
     let stale = async {
         while changes.recv().await.is_ok() {
-            let directory = shared.directory();
+            let directory = shared.directory.lock();
             let other =
                 directory.is_manager && directory.leader.is_some_and(|leader| leader != leader_id);
             if directory.is_leader || directory.renewals != renewals || other {
@@ -369,8 +368,6 @@ impl<'a> SessionReceiver<'a> {
     }
 
     fn reset(&self) {
-        if self.ended.try_send(()).is_err() {
-            log::trace!("the session is already closing");
-        }
+        log_unsent!(trace, self.ended.try_send(()), "the session is already closing");
     }
 }

@@ -1,8 +1,8 @@
 //! Lets any number of tasks wait for a change of shared state.
 
-use std::sync::{Mutex, PoisonError};
-
 use async_channel::{Receiver, Sender, bounded};
+
+use crate::base::sync::Mutex;
 
 /// Nothing is ever sent on the channel: closing it wakes every receiver.
 #[derive(Debug)]
@@ -17,13 +17,13 @@ impl Default for Watch {
 impl Watch {
     /// Wakes all waiting tasks. Call it after the state has changed.
     pub(super) fn notify(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = bounded(1);
+        *self.0.lock() = bounded(1);
     }
 
     /// Completes when `condition` holds. Evaluates it now and after each notification.
     pub(super) async fn until(&self, condition: impl Fn() -> bool) {
         loop {
-            let changed = self.0.lock().unwrap_or_else(PoisonError::into_inner).1.clone();
+            let changed = self.0.lock().1.clone();
             if condition() {
                 return;
             }

@@ -1,6 +1,5 @@
 //! Generates unlock keys, and re-encrypts this manager's keys with them.
 
-use crate::base::error_chain;
 use crate::daemon::error::RequestError;
 use crate::daemon::requests::LockChange;
 use crate::host::os::entropy;
@@ -22,7 +21,7 @@ pub(crate) fn reseal(vault: &Vault, version: u64, key: Option<&UnlockKey>) -> St
             return StorageResult::Resealed { turned_on: true };
         }
         Err(err) => {
-            log::error!("cannot seal the keys of this manager: {}", error_chain::format(&err));
+            log_chain!(error, err, "cannot seal the keys of this manager");
             return StorageResult::ResealFailed;
         }
     }

@@ -68,8 +68,7 @@ impl LeaderSessions {
         self.send(node, |outbox| match wire::encode_assignments(assignments, outbox.level()) {
             Ok(bytes) => outbox.push_chunked(bytes, Message::Assign),
             Err(err) => {
-                let err = error_chain::format(&err);
-                log::error!("cannot encode the assignments of node {node}: {err}");
+                log_chain!(error, err, "cannot encode the assignments of node {node}");
                 false
             }
         })
@@ -85,8 +84,7 @@ impl LeaderSessions {
             // A new session would not make the update smaller, so the node keeps its current
             // records.
             Err(err) => {
-                let err = error_chain::format(&err);
-                log::error!("cannot encode the mesh update for node {node}: {err}");
+                log_chain!(error, err, "cannot encode the mesh update for node {node}");
                 true
             }
         })
@@ -107,7 +105,7 @@ impl LeaderSessions {
         let (description, feature_level) = match wire::decode_description(&description) {
             Ok(decoded) => decoded,
             Err(err) => {
-                log::warn!("node {}: {}", id.node, error_chain::format(&err));
+                log_chain!(warn, err, "node {}", id.node);
                 refuse(&outbox, Refusal::Other(err.to_string()));
                 return None;
             }

@@ -46,7 +46,7 @@ impl WorkerConnection {
             LeaderEvent::Update(update) => Ok(message(LeaderMessage::Update(update))),
         };
         Some(decoded.unwrap_or_else(|err| {
-            log::error!("cannot decode a message from the leader: {}", error_chain::format(&err));
+            log_chain!(error, err, "cannot decode a message from the leader");
             Input::Reset
         }))
     }

@@ -31,6 +31,11 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    pub(crate) fn new(node: NodeId, cluster: ClusterId, advertise: String, listen: String) -> Self {
+        let external_address = is_external_address(&advertise);
+        Self { node, cluster, advertise, listen, leaving: false, external_address }
+    }
+
     pub(crate) fn path(data_root: &Path) -> PathBuf {
         data_root.join("node/identity")
     }

@@ -191,7 +191,7 @@ fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Sink<LogEven
             LogRequest::FeatureLevel(level) => {
                 writer.wal.set_feature_level(level);
                 if let Err(err) = stored_level::record(dir, level) {
-                    log::warn!("cannot record the feature level: {}", error_chain::format(&err));
+                    log_chain!(warn, err, "cannot record the feature level");
                 }
                 Vec::new()
             }
@@ -344,7 +344,7 @@ impl Writer {
         match self.install(snapshot) {
             Ok(()) => LogEvent::SnapshotSaved { index },
             Err(err) => {
-                log::error!("cannot save a snapshot: {}", error_chain::format(&err));
+                log_chain!(error, err, "cannot save a snapshot");
                 LogEvent::SnapshotFailed { index }
             }
         }

@@ -4,11 +4,11 @@
 //! **Invariant:** each file's newest content is written last, and all pending writes are complete
 //! when [`StateWriter::flush`] returns.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::identity::Identity;
 use super::node_files::{self, StoredGossip};
-use crate::base::error_chain;
+use crate::base::sync::Mutex;
 use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file::StateFileError;
 use crate::logic::mesh::MeshRecord;
@@ -73,7 +73,7 @@ impl StateWriter {
 
     /// Replaces the pending write of `file`. The new write is synced if that one had to be.
     pub(super) fn queue(&self, file: &'static str, sync: bool, write: Write) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         if let Some(older) = pending.iter_mut().find(|it| it.file == file) {
             *older = Pending { file, sync: sync || older.sync, write };
             return;
@@ -85,16 +85,10 @@ impl StateWriter {
 
     /// Flushes the pending writes, blocking until they are done.
     pub(crate) fn flush(&self) {
-        let _guard = lock(&self.writing);
-        let pending = std::mem::take(&mut *lock(&self.pending));
+        let _guard = self.writing.lock();
+        let pending = std::mem::take(&mut *self.pending.lock());
         for Pending { file, sync, write } in pending {
-            if let Err(err) = write(&self.data, sync) {
-                log::warn!("cannot persist {file}: {}", error_chain::format(&err));
-            }
+            log_err_chain!(warn, write(&self.data, sync), "cannot persist {file}");
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

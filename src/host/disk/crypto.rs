@@ -3,8 +3,6 @@
 //! Invariant: a (key, nonce) pair encrypts at most once. Every file derives its key from a fresh
 //! salt, and its counter only increases, even across failed writes.
 
-use std::fmt;
-
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -55,11 +53,7 @@ impl LogKey {
     }
 }
 
-impl fmt::Debug for LogKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LogKey")
-    }
-}
+impl_debug!(LogKey);
 
 /// The key of one file.
 pub(super) struct FileKey(LessSafeKey);
@@ -92,11 +86,7 @@ impl FileKey {
     }
 }
 
-impl fmt::Debug for FileKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("FileKey")
-    }
-}
+impl_debug!(FileKey);
 
 fn nonce(counter: u64) -> Nonce {
     let mut bytes = [0; 12];

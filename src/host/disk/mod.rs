@@ -28,6 +28,8 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 
+use crate::base::io_error::ignore_not_found;
+
 pub use self::crypto::LogKey;
 pub use self::key::{KeyError, load_or_create_key};
 pub use self::recover::{Recovered, TornTail};
@@ -148,10 +150,7 @@ impl Disk for HostDisk {
     }
 
     fn drop_cache(&self, file: &File) -> io::Result<()> {
-        match posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED) {
-            Ok(()) => Ok(()),
-            Err(errno) => Err(errno.into()),
-        }
+        Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -159,10 +158,7 @@ impl Disk for HostDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        match std::fs::remove_file(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        ignore_not_found(std::fs::remove_file(path))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -3,8 +3,6 @@
 //! A [`Secret`] is a random key that encrypts other keys; the vault decides how it is stored and
 //! protected. **Invariant:** every encryption uses a fresh salt, and so a single-use key.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::crypto::{self, LogKey, SALT_BYTES};
@@ -66,11 +64,7 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret")
-    }
-}
+impl_debug!(Secret);
 
 #[cfg(test)]
 mod tests {

@@ -126,9 +126,7 @@ pub(super) fn write<D: Disk>(
         .and_then(|()| disk.sync(&file).map_err(|e| FileError::new("sync", &temp_path, e)));
     if let Err(failed) = written {
         // Frees space on a full disk; the next snapshot truncates the file anyway.
-        if let Err(error) = disk.remove(&temp_path) {
-            log::warn!("cannot remove {}: {error}", temp_path.display());
-        }
+        log_err!(warn, disk.remove(&temp_path), "cannot remove {}", temp_path.display());
         return Err(failed);
     }
     failpoint::hit(Point::SnapshotBeforeRename);

@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 
 use super::FileError;
 use crate::base::error_chain;
+use crate::base::io_error::ignore_not_found;
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::encoding::wire;
@@ -261,12 +262,7 @@ fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, StateFileError> {
 }
 
 fn remove_if_exists(path: &Path) -> Result<(), FileError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(FileError::new("remove", path, error))
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(path)).map_err(|error| FileError::new("remove", path, error))
 }
 
 fn sync_parent_dir(path: &Path) -> Result<(), FileError> {

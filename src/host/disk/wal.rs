@@ -460,9 +460,7 @@ impl<D: Disk> Wal<D> {
         let file = created.map_err(|io_error| self.classify_error(io_error))?;
         if let Err(error) = self.disk.write_at(&file, 0, bytes) {
             self.empty_files.push(path.to_owned());
-            if let Err(error) = self.disk.remove(path) {
-                log::warn!("cannot remove {} yet: {error}", path.display());
-            }
+            log_err!(warn, self.disk.remove(path), "cannot remove {} yet", path.display());
             return Err(self.classify_error(FileError::new("write", path, error)));
         }
         failpoint::hit(Point::WalAfterCreate);

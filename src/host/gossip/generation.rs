@@ -28,9 +28,7 @@ pub(super) fn next_generation(dir: &Path, previous: u64) -> u64 {
         }
     };
     let generation = stored.max(previous).saturating_add(1);
-    if let Err(error) = write(dir, &path, generation) {
-        log::warn!("cannot persist gossip generation {generation}: {error}");
-    }
+    log_err!(warn, write(dir, &path, generation), "cannot persist gossip generation {generation}");
     generation
 }
 

@@ -1,7 +1,7 @@
 //! State shared between the gossip thread and its owner.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_channel::{Receiver, Sender, bounded};
 use chitchat::ChitchatId;
@@ -11,6 +11,7 @@ use super::counters::Counters;
 use super::seal::Keys;
 use super::{Config, Member};
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::base::sync::Mutex;
 use crate::base::time::{Span, Time};
 
 /// A longer gap between loop iterations (normally half a second) means the process was suspended or
@@ -104,26 +105,17 @@ impl SharedState {
         (shared, wakeups, changes)
     }
 
-    fn desired(&self) -> MutexGuard<'_, DesiredState> {
-        // Poisoning is harmless: each change is a single assignment.
-        self.desired.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn observed(&self) -> MutexGuard<'_, ObservedState> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn wake_thread(&self) {
         wake(&self.wake_thread);
     }
 
     pub(super) fn stop(&self) {
-        self.desired().stop = true;
+        self.desired.lock().stop = true;
         self.wake_thread();
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.desired().stop
+        self.desired.lock().stop
     }
 
     /// Applies `change`, and wakes the thread if it returns true.
@@ -131,45 +123,45 @@ impl SharedState {
         &self,
         change: impl FnOnce(&mut BTreeMap<String, String>) -> Result<bool, E>,
     ) -> Result<(), E> {
-        if change(&mut self.desired().values)? {
+        if change(&mut self.desired.lock().values)? {
             self.wake_thread();
         }
         Ok(())
     }
 
     pub(super) fn values(&self) -> BTreeMap<String, String> {
-        self.desired().values.clone()
+        self.desired.lock().values.clone()
     }
 
     pub(super) fn set_keys(&self, keys: Keys) {
-        self.desired().keys = keys;
+        self.desired.lock().keys = keys;
         self.wake_thread();
     }
 
     pub(super) fn keys(&self) -> Keys {
-        self.desired().keys.clone()
+        self.desired.lock().keys.clone()
     }
 
     pub(super) fn set_nodes(&self, nodes: AdmittedNodes) {
-        self.desired().nodes = Arc::new(nodes);
+        self.desired.lock().nodes = Arc::new(nodes);
         self.wake_thread();
     }
 
     pub(super) fn nodes(&self) -> Arc<AdmittedNodes> {
-        Arc::clone(&self.desired().nodes)
+        Arc::clone(&self.desired.lock().nodes)
     }
 
     pub(super) fn set_addresses(&self, addresses: Vec<SocketAddr>) {
-        self.desired().addresses = addresses;
+        self.desired.lock().addresses = addresses;
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        self.desired().addresses.clone()
+        self.desired.lock().addresses.clone()
     }
 
     /// Queues the source of a valid beacon, unless it is this node or a live member.
     pub(super) fn receive_beacon(&self, source: IpAddr, datagram: &[u8]) {
-        let (now, observed) = (self.config.clock.mono(), &mut *self.observed());
+        let (now, observed) = (self.config.clock.mono(), &mut *self.observed.lock());
         let is_known = source == self.config.advertise.ip()
             || observed.members.iter().any(|it| it.alive && it.address.ip() == source);
         if is_known || !observed.beacon_filter.accept(now, &self.config.cluster, source, datagram) {
@@ -185,11 +177,11 @@ impl SharedState {
     }
 
     pub(super) fn take_uncontacted_beacons(&self) -> Vec<IpAddr> {
-        std::mem::take(&mut self.observed().uncontacted_beacons)
+        std::mem::take(&mut self.observed.lock().uncontacted_beacons)
     }
 
     pub(super) fn take_unreported_beacons(&self) -> Vec<IpAddr> {
-        std::mem::take(&mut self.observed().unreported_beacons)
+        std::mem::take(&mut self.observed.lock().unreported_beacons)
     }
 
     /// Records a loop iteration, for stall detection.
@@ -200,7 +192,7 @@ impl SharedState {
     }
 
     pub(super) fn record_iteration_at(&self, now: Time) {
-        let mut observed = self.observed();
+        let mut observed = self.observed.lock();
         if observed.last_iteration.is_some_and(|last| now.since(last) > STALL_THRESHOLD) {
             observed.stalled = Some(now);
         }
@@ -209,13 +201,13 @@ impl SharedState {
 
     /// Time since the last detected stall.
     pub(super) fn since_stall(&self, now: Time) -> Option<Span> {
-        self.observed().stalled.map(|stalled| now.since(stalled))
+        self.observed.lock().stalled.map(|stalled| now.since(stalled))
     }
 
     /// Records the start of a chitchat run.
     pub(super) fn record_start(&self) -> Time {
         let now = self.config.clock.mono();
-        let mut observed = self.observed();
+        let mut observed = self.observed.lock();
         observed.started_at = now;
         observed.superseded_at = None;
         now
@@ -224,7 +216,7 @@ impl SharedState {
     /// Records that peers have newer state for our generation than we do.
     pub(super) fn record_superseded(&self) {
         let now = self.config.clock.mono();
-        let mut observed = self.observed();
+        let mut observed = self.observed.lock();
         observed.superseded_at.get_or_insert(now);
         drop(observed);
         if self.is_superseded() {
@@ -235,7 +227,7 @@ impl SharedState {
     /// Whether to restart with a new generation.
     pub(super) fn is_superseded(&self) -> bool {
         let now = self.config.clock.mono();
-        let observed = self.observed();
+        let observed = self.observed.lock();
         let is_old_enough = now.since(observed.started_at) >= GENERATION_AGE_MIN;
         is_old_enough
             && observed.superseded_at.is_some_and(|first| now.since(first) >= SUPERSEDED_DELAY)
@@ -243,7 +235,7 @@ impl SharedState {
 
     pub(super) fn record_heartbeats(&self, ids: Vec<ChitchatId>) {
         let now = self.config.clock.mono();
-        let mut observed = self.observed();
+        let mut observed = self.observed.lock();
         for id in ids {
             observed.heartbeats.insert(id, now);
         }
@@ -254,13 +246,13 @@ impl SharedState {
         &self,
         keep: impl Fn(&ChitchatId) -> bool,
     ) -> BTreeMap<ChitchatId, Time> {
-        let mut observed = self.observed();
+        let mut observed = self.observed.lock();
         observed.heartbeats.retain(|id, _| keep(id));
         observed.heartbeats.clone()
     }
 
     pub(super) fn members(&self) -> Arc<Vec<Member>> {
-        let observed = self.observed();
+        let observed = self.observed.lock();
         let mut members = Arc::clone(&observed.members);
         let newer_heartbeat = |member: &Member| {
             let heartbeat = observed.heartbeats.iter().find(|(id, _)| {
@@ -278,7 +270,7 @@ impl SharedState {
 
     /// Publishes the member list, and notifies the owner if it changed.
     pub(super) fn publish_members(&self, members: Vec<Member>) {
-        let mut observed = self.observed();
+        let mut observed = self.observed.lock();
         let same = |one: &Member, other: &Member| {
             one == &Member { last_seen: one.last_seen, ..other.clone() }
         };

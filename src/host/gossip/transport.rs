@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_io::Async;
@@ -20,6 +20,7 @@ use super::session::{DATAGRAM_BYTES_MAX, SessionLayer};
 use super::shared::SharedState;
 use super::{MESSAGE_BYTES_MAX, beacon, wire};
 use crate::base::collections::BTreeMap;
+use crate::base::sync::Mutex;
 
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(10);
@@ -31,7 +32,7 @@ const PEER_DIGESTS_MAX: usize = 512;
 /// The transport for one generation of gossip.
 pub(super) struct GossipTransport {
     socket: Arc<Async<UdpSocket>>,
-    link: Mutex<SessionLayer>,
+    pub(super) link: Mutex<SessionLayer>,
     local_id: ChitchatId,
     /// chitchat's state, set once it is running.
     state: OnceLock<Arc<tokio::sync::Mutex<Chitchat>>>,
@@ -63,11 +64,6 @@ impl GossipTransport {
         drop(self.state.set(state));
     }
 
-    /// Locks the link. Poisoning is ignored, because the link is consistent between calls.
-    pub(super) fn link(&self) -> MutexGuard<'_, SessionLayer> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends datagrams without blocking.
     fn send_datagrams(&self, datagrams: Vec<(SocketAddr, Vec<u8>)>) {
         let is_dual_stack = self.socket.get_ref().local_addr().is_ok_and(|local| local.is_ipv6());
@@ -97,13 +93,13 @@ impl GossipTransport {
         counters.add(Counter::Received);
         counters.add_many(Counter::ReceivedBytes, datagram.len());
         let now = self.shared.record_iteration();
-        let (message, replies) = self.link().receive(now, from, datagram, counters);
+        let (message, replies) = self.link.lock().receive(now, from, datagram, counters);
         self.send_datagrams(replies);
         message
     }
 
     fn cache_digest(&self, from: SocketAddr, digest: TaggedDigest) {
-        let mut peer_digests = self.peer_digests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peer_digests = self.peer_digests.lock();
         if peer_digests.len() >= PEER_DIGESTS_MAX && !peer_digests.contains_key(&from) {
             // The next digests refill the cache.
             peer_digests.clear();
@@ -143,7 +139,7 @@ impl Datagram for GossipTransport {
         let now = self.shared.record_iteration();
         let decoded = wire::read(message).filter(|message| !message.is_empty());
         let encoded = decoded.and_then(|message| {
-            let peer_digests = self.peer_digests.lock().unwrap_or_else(PoisonError::into_inner);
+            let peer_digests = self.peer_digests.lock();
             let (empty, peer_digest) = (TaggedDigest::new(), peer_digests.get(&to));
             if peer_digest
                 .is_some_and(|peer_digest| compact::is_redundant_syn_ack(&message, peer_digest))
@@ -153,7 +149,7 @@ impl Datagram for GossipTransport {
             compact::write(&message, peer_digest.unwrap_or(&empty))
         });
         if let Some(encoded) = encoded {
-            let datagrams = self.link().send(now, to, &encoded);
+            let datagrams = self.link.lock().send(now, to, &encoded);
             self.send_datagrams(datagrams);
         }
         Box::pin(async { Ok(message.len()) })

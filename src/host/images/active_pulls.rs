@@ -1,7 +1,5 @@
 //! The progress of the pulls that this node runs for tasks. It exists only in memory.
 
-use std::sync::{MutexGuard, PoisonError};
-
 use super::store::ImageStore;
 use crate::base::collections::BTreeMap;
 use crate::model::engine::task::PullStatus;
@@ -40,25 +38,21 @@ impl ImageStore {
 
     /// The progress of the tracked pulls that have reported any, by image name.
     pub(crate) fn active_pulls(&self) -> BTreeMap<String, PullStatus> {
-        let pulls = self.lock_pulls();
+        let pulls = self.inner.active_pulls.lock();
         let started = pulls.iter().filter(|(_, state)| !state.phase.is_empty());
         started.map(|(image, state)| (image.clone(), state.status())).collect()
-    }
-
-    fn lock_pulls(&self) -> MutexGuard<'_, ActivePulls> {
-        self.inner.active_pulls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl PullTracker<'_> {
     pub(crate) fn record(&self, event: PullEvent) {
-        self.store.lock_pulls().entry(self.image.to_owned()).or_default().apply(event);
+        self.store.inner.active_pulls.lock().entry(self.image.to_owned()).or_default().apply(event);
     }
 }
 
 impl Drop for PullTracker<'_> {
     fn drop(&mut self) {
-        self.store.lock_pulls().remove(self.image);
+        self.store.inner.active_pulls.lock().remove(self.image);
     }
 }
 

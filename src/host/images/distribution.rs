@@ -1,6 +1,5 @@
 //! Registry queries that do not pull an image, such as resolving a tag or checking credentials.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use super::auth::Credentials;
@@ -89,7 +88,7 @@ impl ImageStore {
     #[must_use]
     pub fn local_distribution(&self, reference: &Reference) -> Option<Distribution> {
         let reference = reference.clone().with_default_tag();
-        let state = self.inner.lock();
+        let state = self.inner.state.lock();
         let id = state.find(&reference.canonical()).ok()?;
         let image = state.images.get(&id)?;
         let names = state.references(&id).into_iter();
@@ -115,7 +114,7 @@ impl ImageStore {
 
     /// Caches a repository's credentials for [`pull_for_task`](Self::pull_for_task).
     pub(crate) fn cache_credentials(&self, reference: &Reference, credentials: Credentials) {
-        let mut cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.inner.credentials.lock();
         cache.put(&reference.name(), credentials);
     }
 

@@ -10,7 +10,6 @@
 
 use std::fs::File;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -26,6 +25,7 @@ use super::sources::Sources;
 use super::store::{Claim, FetchSlot, Inner};
 use super::tail::{Tail, TailReader, Written};
 use crate::base::error_chain;
+use crate::base::sync::Mutex;
 use crate::model::image::digest::Digest;
 use crate::model::image::report::PullEvent;
 
@@ -100,7 +100,7 @@ fn fetch_in_parallel<'s>(
     let next = AtomicUsize::new(0);
     let first_error = Mutex::new(None);
     let fail = |error: ImageError| {
-        first_error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+        first_error.lock().get_or_insert(error);
         sources.abort();
     };
     let work = |pull: &Pull<'_, '_>| {
@@ -126,7 +126,7 @@ fn fetch_in_parallel<'s>(
             progress(event);
         }
     });
-    first_error.into_inner().unwrap_or_else(PoisonError::into_inner).map_or(Ok(()), Err)
+    first_error.into_inner().map_or(Ok(()), Err)
 }
 
 impl<'s> Pull<'_, 's> {

@@ -43,7 +43,7 @@ impl ImageStore {
         in_use: &dyn Fn() -> InUse,
     ) -> Result<Vec<Removed>> {
         let (mut removed, orphans) = {
-            let mut state = self.inner.lock();
+            let mut state = self.inner.state.lock();
             let id = state.find(name)?;
             let reference = named_by_reference(&state, name, id);
             let removed = match reference {
@@ -70,7 +70,7 @@ impl ImageStore {
         in_use: &dyn Fn() -> InUse,
     ) -> Result<PruneReport> {
         let (mut report, orphans) = {
-            let mut state = self.inner.lock();
+            let mut state = self.inner.state.lock();
             let leased: BTreeSet<Digest> = state.leases.keys().copied().collect();
             let used = in_use();
             let ids: Vec<Digest> = state.images.keys().copied().collect();
@@ -100,7 +100,7 @@ impl ImageStore {
     /// # Errors
     /// A file cannot be removed.
     pub fn remove_orphans(&self) -> Result<()> {
-        self.inner.lock().interrupted.clear();
+        self.inner.state.lock().interrupted.clear();
         self.inner.collect_orphans()
     }
 }
@@ -235,7 +235,7 @@ impl Inner {
         digests: impl Iterator<Item = Digest>,
         is_interrupted: bool,
     ) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.interrupted.retain(|_, at| at.elapsed() < super::partial::AGE_MAX);
         for digest in digests {
             if is_interrupted {
@@ -248,7 +248,7 @@ impl Inner {
 
     /// Removes unreferenced blobs and layers. Runs at startup and after a failed pull or load.
     pub(super) fn collect_orphans(&self) -> Result<()> {
-        let state = self.lock();
+        let state = self.state.lock();
         let orphans = self.take_orphans(&state);
         drop(state);
         orphans.map(drop)

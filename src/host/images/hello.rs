@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io::{Cursor, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::PoisonError;
 
 use serde_json::json;
 
@@ -53,7 +52,7 @@ impl ImageStore {
 
     /// Builds the image again, and compares its layer with the running binary.
     pub(super) fn repair_hello(&self, progress: &mut dyn FnMut(PullEvent)) -> Result<()> {
-        *self.inner.hello.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.inner.hello.lock() = None;
         let image = self.ensure_hello()?;
         let _lease = self.lease(image.id)?;
         let open = || {
@@ -86,10 +85,10 @@ impl ImageStore {
             mtime: meta.mtime(),
         };
         // Held during the build, so that concurrent callers do not build twice.
-        let mut cached = inner.hello.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = inner.hello.lock();
         let name = format!("{HELLO_NAME}:latest");
         if let Some(hello) = cached.filter(|hello| hello.binary == binary) {
-            let state = inner.lock();
+            let state = inner.state.lock();
             let is_named = state.names.get(&name) == Some(&hello.id);
             if let Some(record) = state.record(&hello.id).filter(|_| is_named) {
                 return Ok(record);

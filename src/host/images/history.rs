@@ -42,7 +42,7 @@ impl ImageStore {
         image: &ImageRecord,
         platform: &Platform,
     ) -> Result<(Digest, Vec<u64>)> {
-        let root = self.inner.lock().root_of(name, image.id);
+        let root = self.inner.state.lock().root_of(name, image.id);
         let mut variants = root.map(|root| self.inner.read_variants(root)).unwrap_or_default();
         variants.retain(|variant| self.inner.is_complete(variant));
         let found = variants.iter().find(|variant| platform.rank(&variant.platform) == Some(0));

@@ -49,7 +49,7 @@ impl ImageStore {
     #[must_use]
     pub fn can_serve(&self, name: &str) -> bool {
         let Ok(image) = self.resolve_for_task(name) else { return false };
-        let state = self.inner.lock();
+        let state = self.inner.state.lock();
         let root = state.root_of(name, image.id).and_then(|it| state.roots.by_digest.get(&it));
         let variants = root.map(|root| root.variants.clone()).unwrap_or_default();
         drop(state);
@@ -58,7 +58,7 @@ impl ImageStore {
 
     /// The part of the inventory that needs the lock.
     fn holdings_without_platforms(&self) -> Vec<(Holding, Arc<[Variant]>)> {
-        let state = self.inner.lock();
+        let state = self.inner.state.lock();
         let mut tags: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
         for (tag, id) in &state.names {
             if let Some(root) = state.roots.of_tag(tag, *id) {
@@ -88,7 +88,7 @@ impl ImageStore {
     /// The blob does not belong to that image, or is not stored.
     pub fn open_blob(&self, root: &Digest, blob: &Digest) -> Result<File> {
         let references = |variant: &Variant| variant.digests().any(|digest| digest == *blob);
-        let state = self.inner.lock();
+        let state = self.inner.state.lock();
         let found = state.roots.by_digest.get(root);
         let is_reachable =
             found.is_some_and(|it| root == blob || it.variants.iter().any(references));

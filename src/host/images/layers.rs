@@ -12,9 +12,10 @@ use nix::unistd::syncfs;
 use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::record::{self, StoredLayer};
-use super::store::{Claim, Inner, TempPath, ignore_missing, not_found};
+use super::store::{Claim, Inner, TempPath, not_found};
 use super::unpack::unpack;
 use crate::base::collections::BTreeSet;
+use crate::base::io_error::ignore_not_found;
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::image::digest::Digest;
@@ -63,7 +64,7 @@ impl Inner {
         // Leftovers of a layer whose files are gone would block the rename.
         let path = self.root.join("layers").join(expected.hex());
         let leftovers = self.temp("remains");
-        let moved = ignore_missing(fs::rename(&path, &leftovers.0));
+        let moved = ignore_not_found(fs::rename(&path, &leftovers.0));
         moved.map_err(|e| ImageError::io("move away", &path, e))?;
         self.publish(&temp.0, &path)?;
         Ok(layer)

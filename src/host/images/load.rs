@@ -171,7 +171,7 @@ impl Inner {
     }
 
     fn verified_blobs(&self) -> BTreeMap<Digest, Digest> {
-        let state = self.lock();
+        let state = self.state.lock();
         let layers = state.images.values().flat_map(|image| &image.layers);
         layers.filter_map(|layer| Some((layer.blob?, layer.diff_id))).collect()
     }
@@ -202,7 +202,7 @@ impl Inner {
     ) -> Result<()> {
         let mut names = Vec::new();
         for name in &image.names {
-            let old = self.lock().names.get(&name.canonical()).copied();
+            let old = self.state.lock().names.get(&name.canonical()).copied();
             if let Some(old) = old.filter(|old| *old != id) {
                 let status = format!(
                     "The image {name} already exists, renaming the old one with ID {old} to empty \

@@ -18,8 +18,9 @@ use super::decode::finish;
 use super::error::{ImageError, Result};
 use super::gc::needed_digests;
 use super::limits::SpaceGuard;
-use super::store::{ImageStore, Inner, State, TempPath, ignore_missing};
+use super::store::{ImageStore, Inner, State, TempPath};
 use super::writeback::Writeback;
+use crate::base::io_error::ignore_not_found;
 use crate::model::image::digest::Digest;
 
 /// The directory's name, below the store's root.
@@ -106,7 +107,7 @@ impl PartialBlob {
 impl Drop for PartialBlob {
     fn drop(&mut self) {
         if self.bytes == 0
-            && let Err(e) = ignore_missing(fs::remove_file(&self.path))
+            && let Err(e) = ignore_not_found(fs::remove_file(&self.path))
         {
             warn!("cannot remove {}: {e}", self.path.display());
         }
@@ -136,7 +137,7 @@ impl Inner {
         if fs::read_dir(&directory).map_err(io)?.next().is_none() {
             return Ok(());
         }
-        let needed = needed_digests(&self.lock());
+        let needed = needed_digests(&self.state.lock());
         for (digest, path, _) in self.list_blobs()? {
             if !needed.contains(&digest)
                 && let Err(e) = fs::rename(&path, self.partial_path(&digest))
@@ -151,7 +152,7 @@ impl Inner {
     /// Removes the unused partial downloads that are at least `age` old. Returns the bytes freed.
     pub(super) fn remove_partials(&self, age: Duration) -> Result<u64> {
         let mut trash = Vec::new();
-        let state = self.lock();
+        let state = self.state.lock();
         let bytes = self.take_partials(&state, age, &mut trash);
         drop(state);
         bytes

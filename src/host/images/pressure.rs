@@ -3,7 +3,6 @@
 //!
 //! An image's time of last use is the modification time of its record.
 
-use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -26,11 +25,7 @@ type Collect = Box<dyn Fn(Option<u64>) + Send + Sync>;
 #[derive(Clone, Default)]
 pub struct Collector(Arc<OnceLock<Collect>>);
 
-impl fmt::Debug for Collector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Collector").finish_non_exhaustive()
-    }
-}
+impl_debug!(Collector { .. });
 
 impl Collector {
     pub(super) fn run(&self, blocked_write: Option<u64>) {
@@ -58,7 +53,7 @@ impl ImageStore {
 
     /// All images, as collection sees them.
     pub(crate) fn local_images(&self) -> Vec<LocalImage> {
-        let state = self.inner.lock();
+        let state = self.inner.state.lock();
         let images = state.images.iter().map(|(id, image)| {
             let references = state.references(id);
             let roots = state.roots.by_digest.iter().filter(|(_, root)| root.id == *id);

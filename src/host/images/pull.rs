@@ -1,8 +1,8 @@
 //! Pulls an image from other nodes or its registry: first the documents, then the missing layers,
 //! and finally the record and names.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, PoisonError};
 
 use super::auth::Credentials;
 use super::decode::digest_of;
@@ -106,7 +106,7 @@ impl ImageStore {
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
         let credentials = delivered.or_else(|| {
-            let cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+            let cache = self.inner.credentials.lock();
             cache.get(&reference.name()).cloned()
         });
         let credentials = credentials.as_ref();
@@ -189,7 +189,7 @@ impl Inner {
             self.choose_manifest(&root_bytes, &what, platform, is_loaded, &fetch)?;
         let id = manifest.config.digest;
         let manifest_digest = digest_of(&manifest_bytes);
-        let before = self.lock().find(&reference.canonical()).ok();
+        let before = self.state.lock().find(&reference.canonical()).ok();
 
         let mut pins = self.pin([id, manifest_digest, root]);
         pins.add(manifest.layers.iter().map(|layer| layer.digest));

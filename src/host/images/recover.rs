@@ -11,8 +11,9 @@ use super::decode::digest_of;
 use super::error::Result;
 use super::manifest::{self, Document};
 use super::record::{self, StoredImage, StoredNames};
-use super::store::{Inner, State, ignore_missing, not_found};
+use super::store::{Inner, State, not_found};
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::base::io_error::ignore_not_found;
 use crate::model::image::digest::Digest;
 use crate::model::image::record::LayerRecord;
 
@@ -183,7 +184,7 @@ impl Inner {
 /// Renames a damaged file to `*.damaged`.
 pub(super) fn quarantine(path: &Path) {
     let target = path.with_extension("damaged");
-    if let Err(e) = ignore_missing(fs::rename(path, &target)) {
+    if let Err(e) = ignore_not_found(fs::rename(path, &target)) {
         warn!("cannot rename {} to {}: {e}", path.display(), target.display());
     }
 }
@@ -246,7 +247,7 @@ mod tests {
         let mut image = store.inner.record_from_blobs(id).unwrap();
         image.config.user.clear();
         record::write(&root.join("records").join(id.hex()), &image).unwrap();
-        assert_eq!(open().inner.lock().images[&id].config.user, "nobody");
+        assert_eq!(open().inner.state.lock().images[&id].config.user, "nobody");
         fs::remove_dir_all(root).unwrap();
     }
 }

@@ -42,11 +42,7 @@ pub struct SavedArchive {
     ids: Vec<Digest>,
 }
 
-impl std::fmt::Debug for SavedArchive {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SavedArchive").field("ids", &self.ids).finish_non_exhaustive()
-    }
-}
+impl_debug!(SavedArchive { ids, .. });
 
 /// An image that the user named.
 struct Selected {
@@ -71,7 +67,7 @@ impl ImageStore {
             documents: BTreeMap::new(),
             ids: Vec::new(),
         };
-        let selection = select(&self.inner.lock(), names)?;
+        let selection = select(&self.inner.state.lock(), names)?;
         let (mut index, mut docker) = (Vec::new(), Vec::new());
         for selected in &selection {
             let (root, variant) = archive.add_image(selected, platforms)?;

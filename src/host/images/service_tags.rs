@@ -12,7 +12,7 @@ impl ImageStore {
     pub(crate) fn tag_pulled(&self, reference: &Reference, id: Digest) -> Result<()> {
         let (Some(_), Some(root)) = (reference.tag(), reference.digest()) else { return Ok(()) };
         let tag = reference.clone().without_digest().canonical();
-        let mut state = self.inner.lock();
+        let mut state = self.inner.state.lock();
         let created = |id| state.images.get(&id)?.created.parse::<jiff::Timestamp>().ok();
         let is_replaceable = |old: &Digest| {
             state.is_from_registry(*old)

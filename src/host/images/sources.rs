@@ -61,11 +61,7 @@ pub struct PeerCopies<'a> {
     pub peers: &'a [&'a dyn Peer],
 }
 
-impl std::fmt::Debug for PeerCopies<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PeerCopies").field("digest", &self.digest).finish_non_exhaustive()
-    }
-}
+impl_debug!(PeerCopies<'_> { digest, .. });
 
 /// The transfer of one document or layer. An `Err` from `try_peer` is local and ends the pull.
 pub(super) trait Transfer {

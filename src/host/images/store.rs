@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Instant;
 
 use log::warn;
@@ -24,6 +24,7 @@ use super::roots::Roots;
 use super::unresponsive::Unresponsive;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
+use crate::base::sync::Mutex;
 use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;
 use crate::host::os::{entropy, failpoint};
@@ -52,7 +53,7 @@ pub(super) struct Inner {
     pub(super) hello: Mutex<Option<HelloImage>>,
     pub(super) credentials: Mutex<CredentialCache>,
     pub(super) unresponsive: Unresponsive,
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     changed: Condvar,
     temp_counter: AtomicU64,
 }
@@ -88,11 +89,7 @@ pub struct Lease {
     id: Digest,
 }
 
-impl std::fmt::Debug for Lease {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Lease").field("id", &self.id).finish_non_exhaustive()
-    }
-}
+impl_debug!(Lease { id, .. });
 
 impl ImageStore {
     /// Opens the store under `root` for images of `platform`, creating it if missing.
@@ -128,7 +125,7 @@ impl ImageStore {
         names.retain(|_, id| images.contains_key(id));
         let roots = inner.read_roots(&images, &names);
         {
-            let mut state = inner.lock();
+            let mut state = inner.state.lock();
             state.roots = roots;
             state.images = images;
             state.names = names;
@@ -175,7 +172,7 @@ impl ImageStore {
         if reference.as_ref().is_some_and(|r| r.is_hello() && r.digest().is_none()) {
             self.ensure_hello()?;
         }
-        let state = self.inner.lock();
+        let state = self.inner.state.lock();
         let id = find(&state, name)?;
         state.record(&id).ok_or_else(|| not_found(name))
     }
@@ -183,7 +180,7 @@ impl ImageStore {
     /// All images, by id.
     #[must_use]
     pub fn list(&self) -> Vec<ImageRecord> {
-        let state = self.inner.lock();
+        let state = self.inner.state.lock();
         state.images.keys().filter_map(|id| state.record(id)).collect()
     }
 
@@ -192,7 +189,7 @@ impl ImageStore {
     /// # Errors
     /// The image no longer exists. The caller should resolve it again.
     pub fn lease(&self, id: Digest) -> Result<Lease> {
-        let mut state = self.inner.lock();
+        let mut state = self.inner.state.lock();
         if !state.images.contains_key(&id) {
             return Err(not_found(&id.to_string()));
         }
@@ -224,7 +221,7 @@ impl ImageStore {
     /// # Errors
     /// The blob cannot be read or is damaged.
     pub fn configuration(&self, id: Digest) -> Result<Option<Vec<u8>>> {
-        if self.inner.lock().images.get(&id).is_none_or(|image| !image.has_config_blob) {
+        if self.inner.state.lock().images.get(&id).is_none_or(|image| !image.has_config_blob) {
             return Ok(None);
         }
         self.inner.read_blob(&id).map(Some)
@@ -241,7 +238,7 @@ impl ImageStore {
             ));
         }
         let name_to_add = reference.clone().with_default_tag().canonical();
-        let mut state = self.inner.lock();
+        let mut state = self.inner.state.lock();
         let id = state.find(name)?;
         if let Some(root) = state.root_of(name, id) {
             let mut roots = state.roots.clone();
@@ -256,7 +253,7 @@ impl ImageStore {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        decrement(&mut self.inner.lock().leases, &self.id);
+        decrement(&mut self.inner.state.lock().leases, &self.id);
     }
 }
 
@@ -329,10 +326,6 @@ impl State {
 }
 
 impl Inner {
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn limits(&self) -> &Limits {
         &self.registry.limits
     }
@@ -360,7 +353,7 @@ impl Inner {
         new_names: &[String],
     ) -> Result<ImageRecord> {
         let id = image.id;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let previous = state.roots.clone();
         if let Some((digest, origin)) = root {
             self.add_root(&mut state, digest, StoredRoot { id, origin }, new_names)?;
@@ -417,7 +410,7 @@ impl Inner {
 
     /// Takes the exclusive lock on creating `what`, blocking until it is free.
     pub(super) fn claim(&self, what: Claim) -> ClaimGuard<'_> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while !state.busy.insert(what) {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
@@ -426,7 +419,7 @@ impl Inner {
 
     /// Waits for one of the slots that all pulls share.
     pub(super) fn fetch_slot(&self) -> FetchSlot<'_> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while state.fetching >= self.registry.parallel_max.max(1) {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
@@ -447,9 +440,7 @@ pub(super) struct TempPath(pub(super) PathBuf);
 
 impl Drop for TempPath {
     fn drop(&mut self) {
-        if let Err(e) = remove_tree(&self.0) {
-            warn!("cannot remove {}: {e}", self.0.display());
-        }
+        log_err!(warn, remove_tree(&self.0), "cannot remove {}", self.0.display());
     }
 }
 
@@ -461,7 +452,7 @@ pub(super) struct ClaimGuard<'a> {
 
 impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
-        self.inner.lock().busy.remove(&self.what);
+        self.inner.state.lock().busy.remove(&self.what);
         self.inner.changed.notify_all();
     }
 }
@@ -473,7 +464,7 @@ pub(super) struct FetchSlot<'a> {
 
 impl Drop for FetchSlot<'_> {
     fn drop(&mut self) {
-        self.inner.lock().fetching -= 1;
+        self.inner.state.lock().fetching -= 1;
         self.inner.changed.notify_all();
     }
 }
@@ -486,7 +477,7 @@ pub(super) struct Pins {
 
 impl Pins {
     pub(super) fn add(&mut self, digests: impl IntoIterator<Item = Digest>) {
-        let mut state = self.inner.lock();
+        let mut state = self.inner.state.lock();
         for digest in digests {
             *state.pins.entry(digest).or_default() += 1;
             self.digests.push(digest);
@@ -496,7 +487,7 @@ impl Pins {
 
 impl Drop for Pins {
     fn drop(&mut self) {
-        let mut state = self.inner.lock();
+        let mut state = self.inner.state.lock();
         for digest in &self.digests {
             decrement(&mut state.pins, digest);
         }
@@ -524,11 +515,4 @@ fn create_directory(path: &Path) -> Result<()> {
     }
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.map_err(|e| ImageError::io("create the directory", path, e))
-}
-
-pub(super) fn ignore_missing(result: std::io::Result<()>) -> std::io::Result<()> {
-    match result {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
 }

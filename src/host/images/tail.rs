@@ -5,7 +5,9 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, PoisonError};
+
+use crate::base::sync::Mutex;
 
 /// The state of a download.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,7 +33,7 @@ impl Tail {
 
     /// Updates the state unless it is final.
     pub(super) fn set(&self, new: Written) {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.written.lock();
         if matches!(*written, Written::Partial(_)) {
             *written = new;
             drop(written);
@@ -41,7 +43,7 @@ impl Tail {
 
     /// Blocks until the state is final or the file is longer than `position`.
     fn wait(&self, position: u64) -> Written {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.written.lock();
         while matches!(*written, Written::Partial(bytes) if bytes <= position) {
             written = self.changed.wait(written).unwrap_or_else(PoisonError::into_inner);
         }

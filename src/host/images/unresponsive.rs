@@ -2,11 +2,11 @@
 //! once for each of them and not once for each service. Pulls are not affected.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::error::{ImageError, Result};
 use crate::base::error_chain;
+use crate::base::sync::Mutex;
 
 /// A lookup that fails sooner is cheap to repeat.
 const SLOW: Duration = Duration::from_secs(1);
@@ -31,11 +31,11 @@ impl Unresponsive {
 
     /// Allows lookups again, because the registry has responded.
     pub(super) fn forget(&self, host: &str) {
-        self.lock().retain(|(_, failed, _)| failed != host);
+        self.0.lock().retain(|(_, failed, _)| failed != host);
     }
 
     fn check(&self, now: Instant, host: &str) -> Result<()> {
-        let mut failures = self.lock();
+        let mut failures = self.0.lock();
         failures.retain(|(at, ..)| now.duration_since(*at) < LIFETIME);
         let Some((at, _, cause)) = failures.iter().find(|(_, failed, _)| failed == host) else {
             return Ok(());
@@ -48,16 +48,12 @@ impl Unresponsive {
         let own = if let ImageError::Mirrors { error, .. } = error { error } else { error };
         let is_silent = matches!(own, ImageError::Transport { .. } | ImageError::Slow { .. });
         if is_silent && now.duration_since(start) >= SLOW {
-            let mut failures = self.lock();
+            let mut failures = self.0.lock();
             if failures.len() == REGISTRIES_MAX {
                 failures.pop_front();
             }
             failures.push_back((now, host.to_owned(), error_chain::format(error)));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Instant, String, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,7 +6,6 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
-use log::debug;
 use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::syncfs;
@@ -83,7 +82,5 @@ fn start(file: &dyn AsFd) {
     let fd = file.as_fd().as_raw_fd();
     // SAFETY: the call takes no pointers, and the descriptor is open.
     let result = unsafe { libc::sync_file_range(fd, 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
-    if let Err(e) = Errno::result(result) {
-        debug!("cannot start writeback: {e}");
-    }
+    log_err!(debug, Errno::result(result), "cannot start writeback");
 }

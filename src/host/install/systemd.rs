@@ -8,6 +8,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use crate::base::io_error::ignore_not_found;
+
 /// The daemon's unit, with the path of an installed binary in it.
 const UNIT: &str = include_str!("../../../systemd/skep.service");
 
@@ -243,12 +245,7 @@ fn is_start_of(line: &str, command: &str) -> bool {
 
 fn remove_file(unit: &str) -> Result<(), SystemdError> {
     let path = Path::new(UNIT_DIR).join(unit);
-    match fs::remove_file(&path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(SystemdError::Write { path, source })
-        }
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(&path)).map_err(|source| SystemdError::Write { path, source })
 }
 
 /// Whether systemd knows a unit of this name, from wherever.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, umount2};
 
 use crate::base::error_chain;
+use crate::base::io_error;
 use crate::host::disk::lock;
 use crate::host::install::installed::{self, InstalledError, RunningDaemon};
 use crate::host::install::start;
@@ -155,11 +156,8 @@ fn remove_entries(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
         let removed = detach_below(root, name).and_then(|()| remove_tree(&path));
         ignore_not_found(&path, removed)?;
     }
-    if let Err(error) = fs::remove_dir(root)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        log::debug!("cannot remove {}: {error}", root.display());
-    }
+    let removed = io_error::ignore_not_found(fs::remove_dir(root));
+    log_err!(debug, removed, "cannot remove {}", root.display());
     Ok(())
 }
 
@@ -182,12 +180,8 @@ fn detach_below(root: &Path, name: &str) -> io::Result<()> {
 }
 
 fn ignore_not_found(path: &Path, removed: io::Result<()>) -> Result<(), UninstallError> {
-    match removed {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(UninstallError::File { path: path.to_owned(), source })
-        }
-        _ => Ok(()),
-    }
+    io_error::ignore_not_found(removed)
+        .map_err(|source| UninstallError::File { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 
 use crate::base::error_chain;
+use crate::base::io_error::ignore_not_found;
 use crate::host::install::installed::{InstalledError, RunningDaemon};
 use crate::host::install::systemd;
 use crate::host::os::child::{self, ChildError};
@@ -272,10 +273,7 @@ fn sync_parent_dir(file: &Path) -> io::Result<()> {
 }
 
 fn remove(path: &Path) -> Result<(), UpgradeError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(error)),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(path)).map_err(failed("remove", path))
 }
 
 /// Queries a binary's version. `name` is the path shown in errors.

@@ -7,13 +7,13 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::os::fd::AsFd;
 
-use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
-use nix::poll::{PollFd, PollFlags, poll};
+use nix::poll::{PollFd, PollFlags};
 
 use super::message::{self, A, AAAA};
 use crate::host::net::address;
 use crate::host::os::entropy;
+use crate::host::os::poll;
 
 const PORT: u16 = 5353;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
@@ -76,10 +76,7 @@ impl Query {
     /// Waits briefly for responses and returns their addresses.
     pub(super) fn receive(&self) -> io::Result<Vec<IpAddr>> {
         let readable = self.sockets.iter().map(|it| PollFd::new(it.0.as_fd(), PollFlags::POLLIN));
-        match poll(&mut readable.collect::<Vec<_>>(), RECEIVE_TIMEOUT_MS) {
-            Ok(_) | Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
-        }
+        poll::wait(&mut readable.collect::<Vec<_>>(), RECEIVE_TIMEOUT_MS.into())?;
         let (mut buffer, mut found) = (vec![0; MESSAGE_BYTES_MAX], Vec::new());
         for (socket, _) in &self.sockets {
             if let Ok((length, from)) = socket.recv_from(&mut buffer) {

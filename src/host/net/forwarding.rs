@@ -8,10 +8,11 @@
 //! restart or an upgrade of the daemon. The rule is installed before forwarding is enabled and
 //! removed after it is disabled.
 
+use std::fs;
 use std::path::PathBuf;
-use std::{fs, io};
 
 use super::{Net, NetError, Result, sysctl};
+use crate::base::io_error::ignore_not_found;
 use crate::host::netlink::Socket;
 
 const IP_FORWARD_SYSCTL: &str = "ipv4/ip_forward";
@@ -25,7 +26,7 @@ impl Net {
         if is_enabled()? {
             return Ok(());
         }
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         // Another task may have enabled it while this one waited for the lock.
         if is_enabled()? {
             return Ok(());
@@ -118,12 +119,11 @@ impl Net {
 
     fn remove_marker(&self) -> Result<()> {
         let path = self.marker();
-        match fs::remove_file(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(NetError::File { operation: "remove", path, source })
-            }
-            _ => Ok(()),
-        }
+        ignore_not_found(fs::remove_file(&path)).map_err(|source| NetError::File {
+            operation: "remove",
+            path,
+            source,
+        })
     }
 
     fn marker(&self) -> PathBuf {

@@ -44,7 +44,6 @@ mod table;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, thread};
 
 use crate::base::collections::BTreeSet;
@@ -64,6 +63,7 @@ pub use sysctl::SysctlError;
 
 use self::nft::Nft;
 use crate::base::id::{NetworkId, TaskId};
+use crate::base::sync::Mutex;
 use crate::host::netlink::{Link, Socket};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
@@ -180,7 +180,7 @@ impl Net {
         let mtu = mtu::uplink_mtu(&mut socket).map_err(NetError::Host)?.unwrap_or(MTU_MAX).into();
         let net = Self { config, names, nft, mtu, table: Mutex::default() };
         net.recover_forwarding()?;
-        net.replace_table(&mut socket, &mut net.lock())?;
+        net.replace_table(&mut socket, &mut net.table.lock())?;
         Ok(net)
     }
 
@@ -188,7 +188,7 @@ impl Net {
     /// shadowed by swarm networks.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.reconcile_firewalls(&mut self.lock());
+        let mut warnings = self.reconcile_firewalls(&mut self.table.lock());
         warnings.extend(self.overlap_warnings());
         warnings.extend(self.foreign_route_warning());
         warnings.extend(self.transit_warning());
@@ -221,13 +221,7 @@ impl Net {
                 .map_err(|source| NetError::Netns { task, source })?;
             work()
         };
-        thread::scope(|scope| {
-            let thread = thread::Builder::new()
-                .name("netns".to_owned())
-                .spawn_scoped(scope, enter_and_work)
-                .map_err(|source| NetError::Thread { task, source })?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        on_helper_thread(task, enter_and_work)
     }
 
     /// Adds the task to the table, so that its packets are accepted.
@@ -251,13 +245,7 @@ impl Net {
         let mtu = self.mtu.load(Ordering::Relaxed);
         let setup = steps::Setup { task, endpoint: &endpoint, mtu, last };
         let helper_socket = Socket::open().map_err(NetError::Host)?;
-        thread::scope(|scope| {
-            let helper = thread::Builder::new()
-                .name("netns".to_owned())
-                .spawn_scoped(scope, || setup.run_inside(helper_socket))
-                .map_err(|source| NetError::Thread { task: task.task, source })?;
-            helper.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })?;
+        on_helper_thread(task.task, || setup.run_inside(helper_socket))?;
         setup.run_outside(&mut host)?;
         if last >= Step::Allowed {
             self.allow_traffic(task, &endpoint.link)?;
@@ -333,7 +321,7 @@ impl Net {
     pub fn teardown_all(&self) -> Result<()> {
         let tasks = self.retain(&BTreeSet::new()).map(|_| ());
         let mut socket = Socket::open().map_err(NetError::Host)?;
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         table.installed = false;
         let mut routes = Ok(());
         for route in socket.routes().map_err(NetError::Host)?.iter().filter(|r| self.is_guard(r)) {
@@ -350,7 +338,7 @@ impl Net {
 
     /// Restores the table if another program flushed it. Returns true if it was missing.
     pub fn repair_table(&self) -> Result<bool> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if !table.installed {
             return Ok(false);
         }
@@ -367,17 +355,23 @@ impl Net {
     /// Deletes an interface and its table entries. The lock is held throughout, because a table
     /// rebuild in between would add the interface back permanently.
     fn delete(&self, socket: &mut Socket, link: &Link) -> Result<()> {
-        let table = self.lock();
+        let table = self.table.lock();
         let denied = self.deny_traffic(socket, &table, link);
         failpoint::hit(Point::NetShutOut);
         let deleted = socket.delete_link(&link.name).map_err(NetError::Host);
         denied.and(deleted.map(|_| ()))
     }
+}
 
-    fn lock(&self) -> MutexGuard<'_, TableState> {
-        // Poisoning is harmless: the kernel's state is consistent after each call.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+/// Runs `work` on a new thread, which may enter the task's network namespace.
+fn on_helper_thread(task: TaskId, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    thread::scope(|scope| {
+        let thread = thread::Builder::new()
+            .name("netns".to_owned())
+            .spawn_scoped(scope, work)
+            .map_err(|source| NetError::Thread { task, source })?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 fn validate(task: &TaskNet) -> Result<()> {

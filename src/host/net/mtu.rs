@@ -1,10 +1,9 @@
 //! Keeps the MTU of the tasks' interfaces equal to that of the node's uplink.
 
 use std::sync::atomic::Ordering;
-use std::thread;
 
 use super::steps::TASK_LINK;
-use super::{MTU_MAX, Net, NetError, Result, netns};
+use super::{MTU_MAX, Net, NetError, Result, netns, on_helper_thread};
 use crate::base::id::TaskId;
 use crate::host::netlink::{Link, NetlinkError, Socket};
 
@@ -55,12 +54,6 @@ impl Net {
                 Some(_) | None => Ok(()),
             }
         };
-        thread::scope(|scope| {
-            let thread = thread::Builder::new()
-                .name("netns".to_owned())
-                .spawn_scoped(scope, set)
-                .map_err(|source| NetError::Thread { task, source })?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        on_helper_thread(task, set)
     }
 }

@@ -10,7 +10,6 @@ use super::nft::NftError;
 use super::ruleset::{Elements, NetState, render, render_add, render_remove};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
 use crate::base::collections::BTreeSet;
-use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::host::netlink::{Link, Route, RouteKind, Socket};
 use crate::host::os::failpoint;
@@ -21,7 +20,7 @@ impl Net {
     /// Adds a task's guard routes and table elements.
     pub(super) fn allow_traffic(&self, task: &TaskNet, link: &str) -> Result<()> {
         let mut socket = Socket::open().map_err(NetError::Host)?;
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
         for address in &task.addresses {
             // Packets to unassigned addresses in the subnet must not leave through the default
@@ -66,7 +65,7 @@ impl Net {
                         .for_each(|it| log::warn!("{it}"));
                 }
                 Err(error @ (NetError::Host(_) | NetError::Watch(_))) => {
-                    log::error!("stopped watching the nft table: {}", error_chain::format(&error));
+                    log_chain!(error, error, "stopped watching the nft table");
                     return;
                 }
                 Err(error) => log::error!("cannot restore the nft table: {error}"),
@@ -100,7 +99,7 @@ impl Net {
 
     /// Cleans up after an interface that disappeared with its namespace.
     pub(super) fn clean_up_stale(&self, socket: &mut Socket) -> Result<()> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let routes = socket.routes().map_err(NetError::Host)?;
         let unused = self.unused_guards(socket, &routes, None)?;
         delete_all(socket, unused)?;

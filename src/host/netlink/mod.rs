@@ -136,9 +136,7 @@ impl Socket {
             ("short errors", raw.set_cap_ack(true)),
             ("explained errors", raw.set_ext_ack(true)),
         ] {
-            if let Err(error) = result {
-                log::debug!("netlink without {feature}: {error}");
-            }
+            log_err!(debug, result, "netlink without {feature}");
         }
         Ok(Self { raw, sequence: 0 })
     }

@@ -18,6 +18,7 @@ use std::{fs, io, thread};
 
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
+use crate::base::io_error::ignore_not_found;
 use crate::host::net::Names;
 
 /// Where the kernel's cgroups are by convention.
@@ -88,11 +89,8 @@ pub(crate) fn remove(data_root: &Path) {
     for root in hierarchies.chain([PathBuf::from(ROOT)]) {
         let home = root.join(&name);
         for directory in [home.join("tasks"), home.join("daemon"), home] {
-            if let Err(error) = fs::remove_dir(&directory)
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                log::debug!("cannot remove {}: {error}", directory.display());
-            }
+            let removed = ignore_not_found(fs::remove_dir(&directory));
+            log_err!(debug, removed, "cannot remove {}", directory.display());
         }
     }
 }

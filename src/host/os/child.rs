@@ -14,6 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
+use crate::host::os::poll;
 use crate::host::os::process;
 
 /// Maximum output captured per stream; the rest is read and discarded.
@@ -96,10 +97,7 @@ fn communicate(
         stdin.iter().for_each(|pipe| add(pipe.as_fd(), PollFlags::POLLOUT));
         stdout.iter().for_each(|pipe| add(pipe.as_fd(), PollFlags::POLLIN));
         stderr.iter().for_each(|pipe| add(pipe.as_fd(), PollFlags::POLLIN));
-        match poll(&mut polls, PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)) {
-            Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-            Err(err) => return Err(err.into()),
-        }
+        poll::wait(&mut polls, PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX))?;
     }
 }
 
@@ -144,9 +142,7 @@ fn read_output<R: Read + Into<OwnedFd>>(
 /// reused.
 pub(in crate::host) fn kill_group(child: &mut Child) {
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
-    if let Err(err) = killpg(group, Signal::SIGKILL) {
-        log::debug!("cannot kill process group {group}: {err}");
-    }
+    log_err!(debug, killpg(group, Signal::SIGKILL), "cannot kill process group {group}");
     let deadline = Instant::now() + KILL_TIMEOUT;
     while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
         let pause = PollTimeout::try_from(POLL_INTERVAL).unwrap_or(PollTimeout::ZERO);

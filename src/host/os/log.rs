@@ -11,11 +11,11 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Mutex, PoisonError};
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 
 use crate::base::escape;
+use crate::base::sync::Mutex;
 use crate::host::os::clock;
 
 /// Size at which the log file is rotated to `NAME.1`.
@@ -47,9 +47,7 @@ pub(crate) fn print_plain(text: &str, error: bool) {
     } else {
         io::stdout().lock().write_all(text.as_bytes())
     };
-    if let Err(error) = written {
-        log::debug!("cannot print: {error}");
-    }
+    log_err!(debug, written, "cannot print");
 }
 
 struct Logger {
@@ -69,7 +67,7 @@ impl Log for Logger {
             return;
         }
         let line = line(record, self.journal);
-        let file = self.is_file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = self.is_file.lock();
         // A failure to write to stderr cannot be reported anywhere.
         if io::stderr().lock().write_all(line.as_bytes()).is_ok() && *file {
             let stderr = stderr_file();

@@ -11,6 +11,7 @@ pub(crate) mod file_events;
 pub mod heap;
 pub mod log;
 pub mod mount_table;
+pub(crate) mod poll;
 pub mod process;
 pub mod seqpacket;
 pub mod tree;

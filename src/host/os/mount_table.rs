@@ -9,8 +9,9 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout};
+
+use crate::host::os::poll;
 
 const MOUNTINFO: &str = "/proc/self/mountinfo";
 
@@ -64,10 +65,7 @@ pub(crate) fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Resu
     // The kernel reports every change since the file was opened.
     let table = File::open(MOUNTINFO)?;
     while should_wait() && !mounted()?.iter().any(|it| it == point) {
-        match poll(&mut [PollFd::new(table.as_fd(), PollFlags::POLLPRI)], PollTimeout::NONE) {
-            Ok(_) | Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
-        }
+        poll::wait(&mut [PollFd::new(table.as_fd(), PollFlags::POLLPRI)], PollTimeout::NONE)?;
     }
     Ok(())
 }

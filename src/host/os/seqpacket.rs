@@ -17,6 +17,7 @@ use nix::sys::socket::{
     sockopt,
 };
 
+use crate::base::io_error::ignore_not_found;
 use crate::model::protocol::control::{Message, MessageError, PACKET_BYTES_MAX};
 
 /// The kernel's limit on descriptors per packet (`SCM_MAX_FD`). A buffer of this size never
@@ -305,10 +306,7 @@ fn seqpacket(extra: SockFlag) -> nix::Result<OwnedFd> {
 }
 
 fn remove(path: &Path) -> nix::Result<()> {
-    match std::fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(errno_of(&e)),
-        _ => Ok(()),
-    }
+    ignore_not_found(std::fs::remove_file(path)).map_err(|e| errno_of(&e))
 }
 
 fn errno_of(error: &io::Error) -> Errno {

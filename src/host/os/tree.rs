@@ -10,6 +10,8 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use crate::base::io_error::ignore_not_found;
+
 /// Removes `path`, whatever its type. Succeeds if it does not exist. Never follows symlinks.
 ///
 /// # Errors
@@ -61,14 +63,6 @@ fn clear_directory(directory: &Path, top: &Path, counter: &mut u64) -> io::Resul
         nested.push(move_to_top(&item.path(), top, counter)?);
     }
     Ok(nested)
-}
-
-/// Treats an already removed entry as success.
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
 }
 
 /// Renames `directory` to a free name in `top`.

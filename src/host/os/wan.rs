@@ -25,9 +25,7 @@ pub(crate) fn enable_keepalive(fd: BorrowedFd<'_>) {
         .and_then(|()| setsockopt(&fd, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S))
         .and_then(|()| setsockopt(&fd, sockopt::TcpKeepInterval, &KEEPALIVE_INTERVAL_S))
         .and_then(|()| setsockopt(&fd, sockopt::TcpKeepCount, &KEEPALIVE_PROBES));
-    if let Err(errno) = enabled {
-        log::debug!("cannot enable keepalive: {errno}");
-    }
+    log_err!(debug, enabled, "cannot enable keepalive");
 }
 
 /// Limits the unsent data of a socket, so that a slow link applies backpressure in small steps.
@@ -38,9 +36,7 @@ pub(crate) fn limit_unsent(fd: BorrowedFd<'_>) {
     // SAFETY: the kernel reads `length` bytes from `bytes`, which lives through the call.
     let result =
         unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const bytes).cast(), length) };
-    if let Err(errno) = Errno::result(result) {
-        log::debug!("cannot set TCP_NOTSENT_LOWAT: {errno}");
-    }
+    log_err!(debug, Errno::result(result), "cannot set TCP_NOTSENT_LOWAT");
 }
 
 /// Whether the peer has stopped acknowledging data. Keepalive does not run while data is in flight,

@@ -1,13 +1,13 @@
 //! State shared by all of a node's peer connections: credentials, trust store and clocks.
 
-use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 
 use super::tls::{self, AcceptPolicy};
 use crate::base::id::NodeId;
+use crate::base::sync::RwLock;
 use crate::base::time::Wall;
 use crate::host::os::clock;
 use crate::host::pki::{Credentials, PkiError, Trust};
@@ -30,11 +30,7 @@ impl Default for Clocks {
     }
 }
 
-impl fmt::Debug for Clocks {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Clocks").field("build", &self.build).finish_non_exhaustive()
-    }
-}
+impl_debug!(Clocks { build, .. });
 
 /// A node's TLS endpoint. Clones share state.
 #[derive(Clone, Debug)]
@@ -70,7 +66,7 @@ impl Endpoint {
     /// trusted roots only change through [`Self::trust`].
     pub(crate) fn replace_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
         let current = Arc::new(TlsConfigs::new(credentials, &self.shared.trust)?);
-        *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = current;
+        *self.shared.current.write() = current;
         Ok(())
     }
 
@@ -94,7 +90,7 @@ impl Endpoint {
     }
 
     pub(super) fn current(&self) -> Arc<TlsConfigs> {
-        Arc::clone(&self.shared.current.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.shared.current.read())
     }
 
     /// Identifies a peer by its certificates. Returns `None` if it presented none.

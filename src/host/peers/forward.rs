@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::connection::{Connection, ConnectionError};
@@ -13,6 +12,7 @@ use super::dial::{DialError, ExpectedPeer, to_dial_error};
 use super::endpoint::Endpoint;
 use super::{FORWARD_IDLE_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::model::protocol::peer::{Call, Message};
 
 /// Maximum number of pooled idle connections to the leader.
@@ -102,13 +102,13 @@ impl Forwarder {
 
     /// Takes the most recently used connection. Closes expired ones and those to a previous leader.
     fn take_idle(&self, leader: NodeId) -> Option<Connection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         idle.retain(|it| it.leader == leader && it.since.elapsed() < IDLE_TIMEOUT);
         idle.pop_back().map(|it| it.connection)
     }
 
     fn return_to_pool(&self, leader: NodeId, connection: Connection) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.len() >= IDLE_MAX {
             idle.pop_front();
         }

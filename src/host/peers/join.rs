@@ -42,12 +42,8 @@ pub(crate) struct JoinCredentials {
     pub gossip_keys: Vec<[u8; 32]>,
 }
 
-impl std::fmt::Debug for JoinCredentials {
-    /// Omits the keys.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("JoinCredentials").field("managers", &self.managers).finish_non_exhaustive()
-    }
-}
+// Omits the keys.
+impl_debug!(JoinCredentials { managers, .. });
 
 /// Joins through the manager at `address`. The secret is only sent to a manager whose certificate
 /// chains to the token's root CA. `now` is the system time.

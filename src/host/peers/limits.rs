@@ -6,12 +6,13 @@
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
 
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::model::protocol::peer::CallOrigin;
 
 /// Maximum concurrent unauthenticated connections.
@@ -73,13 +74,13 @@ enum Holder {
 impl ConnectionLimits {
     /// Sets the known node addresses. Connections from them still have to authenticate.
     pub(crate) fn set_node_addresses(&self, nodes: BTreeSet<IpAddr>) {
-        self.lock().node_addresses = nodes;
+        self.state.lock().node_addresses = nodes;
     }
 
     /// Returns a permit for an unauthenticated connection. Fails only if all permits are reserved
     /// for nodes.
     pub(super) fn acquire_unauthenticated(&self, address: IpAddr) -> Option<ConnectionPermit> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.has_reserved_permit(address) && !state.evict_if_full(address) {
             return None;
         }
@@ -91,10 +92,6 @@ impl ConnectionLimits {
             limits: self.clone(),
             holder: Holder::Unauthenticated(sequence, eviction),
         })
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, LimitsState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -165,7 +162,7 @@ impl ConnectionPermit {
     pub(super) fn authenticate(self, node: NodeId, origin: CallOrigin) -> Option<Self> {
         let limits = self.limits.clone();
         drop(self);
-        let mut state = limits.lock();
+        let mut state = limits.state.lock();
         let count = state.nodes.entry((node, origin)).or_default();
         let limit = match origin {
             CallOrigin::Daemon => NODE_CONNECTIONS_MAX,
@@ -182,7 +179,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut state = self.limits.lock();
+        let mut state = self.limits.state.lock();
         match &self.holder {
             Holder::Unauthenticated(sequence, _) => drop(state.unauthenticated.remove(sequence)),
             Holder::Node(node, origin) => {
@@ -207,7 +204,8 @@ mod tests {
     }
 
     fn is_evicted(permit: &ConnectionPermit) -> bool {
-        let is_tracked = |sequence| permit.limits.lock().unauthenticated.contains_key(sequence);
+        let is_tracked =
+            |sequence| permit.limits.state.lock().unauthenticated.contains_key(sequence);
         matches!(&permit.holder, Holder::Unauthenticated(sequence, _) if !is_tracked(sequence))
     }
 
@@ -231,22 +229,25 @@ mod tests {
         let joining = limits.acquire_unauthenticated(address(4)).unwrap();
         first.extend::<Vec<ConnectionPermit>>(many(1));
         assert!(!is_evicted(&joining));
-        assert_eq!(limits.lock().unauthenticated.len(), UNAUTHENTICATED_MAX);
+        assert_eq!(limits.state.lock().unauthenticated.len(), UNAUTHENTICATED_MAX);
         // Reserved permits neither evict nor are evicted.
         limits.set_node_addresses([address(5)].into());
         let reserved: Vec<ConnectionPermit> = (0..RESERVED_PER_NODE)
             .filter_map(|_| limits.acquire_unauthenticated(address(5)))
             .collect();
-        assert_eq!(limits.lock().unauthenticated.len(), UNAUTHENTICATED_MAX + RESERVED_PER_NODE);
+        assert_eq!(
+            limits.state.lock().unauthenticated.len(),
+            UNAUTHENTICATED_MAX + RESERVED_PER_NODE
+        );
         first.extend::<Vec<ConnectionPermit>>(many(1));
         assert_eq!((surviving(&reserved), is_evicted(&joining)), (RESERVED_PER_NODE, false));
         // An authenticated connection leaves the pool and cannot be evicted.
         let authenticated = joining.authenticate(NodeId::new(1), CallOrigin::Daemon).unwrap();
         assert!(!is_evicted(&authenticated));
         drop((first, others, reserved));
-        assert!(limits.lock().unauthenticated.is_empty());
+        assert!(limits.state.lock().unauthenticated.is_empty());
         drop(authenticated);
-        assert!(limits.lock().nodes.is_empty());
+        assert!(limits.state.lock().nodes.is_empty());
     }
 
     #[test]

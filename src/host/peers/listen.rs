@@ -12,7 +12,6 @@ use super::connection::{Connection, ConnectionError, PeerAuthorization};
 use super::endpoint::Endpoint;
 use super::limits::{ConnectionLimits, ConnectionPermit};
 use super::{HANDSHAKE_TIMEOUT, with_timeout};
-use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::host::net::address;
 use crate::host::pki::PkiError;
@@ -219,7 +218,7 @@ fn refusal_error(hello: &Hello, caller: Option<&Caller>, refusal: Refusal) -> Ha
 async fn send_refusal(mut connection: Connection, refusal: Refusal) {
     match connection.sender.send(&Message::Refused(refusal)).await {
         Ok(()) => connection.sender.close().await,
-        Err(err) => log::debug!("cannot send a refusal: {}", error_chain::format(&err)),
+        Err(err) => log_chain!(debug, err, "cannot send a refusal"),
     }
 }
 

@@ -1,6 +1,5 @@
 //! The cluster's certificate authority, which managers use to issue node certificates.
 
-use std::fmt;
 use std::time::Duration;
 
 use rcgen::{
@@ -109,12 +108,8 @@ impl Authority {
     }
 }
 
-impl fmt::Debug for Authority {
-    /// Omits the key.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Authority").field("root", &self.root).finish_non_exhaustive()
-    }
-}
+// Omits the key.
+impl_debug!(Authority { root, .. });
 
 /// The organizational unit that encodes a role (swarmkit `ca/config.go`).
 pub(super) const fn role_unit(role: Role) -> &'static str {

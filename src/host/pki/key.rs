@@ -1,7 +1,5 @@
 //! A node's key pair and certificate signing request (CSR).
 
-use std::fmt;
-
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use ring::digest::{SHA256, digest};
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
@@ -56,12 +54,8 @@ impl NodeKey {
     }
 }
 
-impl fmt::Debug for NodeKey {
-    /// Omits the key.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NodeKey")
-    }
-}
+// Omits the key.
+impl_debug!(NodeKey);
 
 /// A CSR with verified proof of possession. Only its public key is used.
 #[derive(Clone, Debug, PartialEq, Eq)]

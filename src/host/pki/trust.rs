@@ -1,6 +1,6 @@
 //! The node's trust store: root CAs, removed nodes and demoted managers. Shared by all connections.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ring::digest::{SHA256, digest};
@@ -11,6 +11,7 @@ use super::authority::role_unit;
 use super::{PkiError, der};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{ClusterId, NodeId};
+use crate::base::sync::RwLock;
 use crate::base::time::Wall;
 use crate::model::node::Role;
 use crate::model::protocol::peer::PeerIdentity;
@@ -226,11 +227,11 @@ impl Trust {
     }
 
     fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
-        reader(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+        reader(&self.state.read())
     }
 
     fn write(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.state.write().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.state.write());
     }
 }
 

@@ -7,7 +7,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -15,6 +14,7 @@ use serde_json::Value;
 use super::error::RuntimeError;
 use super::{Runtime, prepare};
 use crate::base::id::TaskId;
+use crate::base::sync::Mutex;
 use crate::host::os::child;
 use crate::model::service::{Confinement, ContainerOptions, DEFAULT_APPARMOR_PROFILE};
 
@@ -47,7 +47,7 @@ impl DefaultProfile {
 
     /// Loads the profile if necessary, and returns whether the kernel has it.
     fn ensure_loaded(&self) -> bool {
-        let mut is_current = self.is_current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_current = self.is_current.lock();
         if *is_current && is_loaded(DEFAULT_APPARMOR_PROFILE) {
             return true;
         }
@@ -59,7 +59,7 @@ impl DefaultProfile {
             log::warn!("{}", warning(reason));
         }
         let is_available = failure.is_none();
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        *self.failure.lock() = failure;
         is_available
     }
 }
@@ -115,7 +115,7 @@ impl Runtime {
 
     /// The node's warning if AppArmor is enabled but the default profile cannot be loaded.
     pub(crate) fn apparmor_warning(&self) -> Option<String> {
-        self.apparmor.failure.lock().unwrap_or_else(PoisonError::into_inner).as_deref().map(warning)
+        self.apparmor.failure.lock().as_deref().map(warning)
     }
 }
 

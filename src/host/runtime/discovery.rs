@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
@@ -18,6 +18,7 @@ use super::{
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Exit, Phase, Reply, Request};
 use crate::base::time::Wall;
+use crate::host::os::poll;
 use crate::host::os::tree::remove_tree;
 
 /// The exit code of a container whose shim was lost.
@@ -103,7 +104,7 @@ impl Runtime {
                     return Some(if failed { DiscoveredState::Incomplete } else { fallback() });
                 }
                 Ok(_) => {}
-                Err(err) => log::warn!("task {}: {}", shim.task, err.full_text()),
+                Err(err) => log_chain!(warn, err, "task {}", shim.task),
             }
         }
         while let Some(client) = &shim.client {
@@ -127,9 +128,7 @@ impl Runtime {
                 Phase::Exited => DiscoveredState::Exited(ExitRecord::from_exit(&state.exit)),
                 Phase::Failed => {
                     // The shim counts as gone once it releases its lock.
-                    if let Err(err) = client.send(Request::Bye) {
-                        log::debug!("task {}: {}", shim.task, err.full_text());
-                    }
+                    log_err_chain!(debug, client.send(Request::Bye), "task {}", shim.task);
                     continue;
                 }
             };
@@ -178,7 +177,7 @@ impl Runtime {
             }
             Ok(None) => DiscoveredState::Incomplete,
             Err(err) => {
-                log::error!("the exit status of task {task} is unknown: {}", err.full_text());
+                log_chain!(error, err, "the exit status of task {task} is unknown");
                 DiscoveredState::Exited(ExitRecord::lost())
             }
         }
@@ -193,7 +192,7 @@ impl Runtime {
 /// Whether a shim exists. Assumes that it does if the check fails.
 fn may_have_shim(paths: &TaskPaths, task: TaskId) -> bool {
     has_shim(paths).unwrap_or_else(|err| {
-        log::warn!("task {task}: {}", err.full_text());
+        log_chain!(warn, err, "task {task}");
         true
     })
 }
@@ -206,10 +205,8 @@ fn wait_for_any(pending: &[PendingShim], remaining: Duration) -> Result<(), Runt
     let remaining =
         if polls.len() < pending.len() { remaining.min(RETRY_INTERVAL) } else { remaining };
     let timeout = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX);
-    match poll(&mut polls, timeout) {
-        Ok(_) | Err(nix::errno::Errno::EINTR) => Ok(()),
-        Err(source) => Err(RuntimeError::System { operation: "wait for the shims", source }),
-    }
+    poll::wait(&mut polls, timeout)
+        .map_err(|source| RuntimeError::System { operation: "wait for the shims", source })
 }
 
 /// Reads the exit record. A corrupt record is logged and treated as lost.

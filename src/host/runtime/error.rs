@@ -1,5 +1,6 @@
 //! Container runtime errors, with user-facing messages.
 
+pub(super) use crate::base::io_error::ignore_not_found;
 use crate::model::host_error::{ErrorKind, HostError};
 use std::io;
 use std::path::PathBuf;
@@ -147,13 +148,5 @@ impl<T> IoContext<T> for io::Result<T> {
 impl<T> IoContext<T> for nix::Result<T> {
     fn context(self, operation: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError> {
         self.map_err(io::Error::from).context(operation, path)
-    }
-}
-
-/// Treats `NotFound` as success.
-pub(super) fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
-    match result {
-        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(T::default()),
-        other => other,
     }
 }

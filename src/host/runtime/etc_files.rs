@@ -14,6 +14,7 @@ use nix::libc::O_NONBLOCK;
 
 use super::Runtime;
 use crate::base::id::TaskId;
+use crate::base::io_error::ignore_not_found;
 
 /// Separates the two texts in `NAME.generated`.
 const SEPARATOR: u8 = 0;
@@ -26,10 +27,7 @@ impl Runtime {
     /// edited or does not exist. The caller serialises calls.
     pub(crate) fn update_etc_file(&self, task: TaskId, name: &str, text: &str) -> io::Result<()> {
         let dir = self.paths(task).exec;
-        match update(&dir.join(name), &dir.join("bundle/config.json"), text.as_bytes()) {
-            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        ignore_not_found(update(&dir.join(name), &dir.join("bundle/config.json"), text.as_bytes()))
     }
 }
 

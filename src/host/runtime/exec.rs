@@ -341,9 +341,7 @@ impl Terminal {
     pub(crate) fn resize(&self, window: WindowSize) {
         let WindowSize { rows, cols } = window;
         let size = Winsize { ws_row: rows, ws_col: cols, ws_xpixel: 0, ws_ypixel: 0 };
-        if let Err(err) = tcsetwinsize(&*self.0, size) {
-            log::debug!("cannot resize a terminal: {err}");
-        }
+        log_err!(debug, tcsetwinsize(&*self.0, size), "cannot resize a terminal");
     }
 }
 

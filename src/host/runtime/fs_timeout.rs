@@ -4,13 +4,14 @@
 //! Calls on one path run one at a time, which limits the hung threads to one for each path.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Condvar, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
 use super::error::{IoContext, RuntimeError};
 use crate::base::collections::BTreeMap;
+use crate::base::sync::Mutex;
 
 /// How long a call may take before it counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,7 +67,7 @@ struct PathGuard(PathBuf);
 
 impl PathGuard {
     fn acquire(path: &Path, timeout: Duration) -> Option<Self> {
-        let mut running = lock();
+        let mut running = RUNNING.lock();
         while let Some(deadline) = running.get(path) {
             let remaining = deadline.checked_duration_since(Instant::now())?;
             running =
@@ -79,13 +80,9 @@ impl PathGuard {
 
 impl Drop for PathGuard {
     fn drop(&mut self) {
-        lock().remove(&self.0);
+        RUNNING.lock().remove(&self.0);
         FINISHED.notify_all();
     }
-}
-
-fn lock() -> MutexGuard<'static, BTreeMap<PathBuf, Instant>> {
-    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -101,7 +98,7 @@ mod tests {
         assert_eq!(run_within(long, hung, || Ok(1)).unwrap(), None, "no second thread starts");
         assert_eq!(run_within(long, Path::new("/fs-timeout/other"), || Ok(2)).unwrap(), Some(2));
         drop(release);
-        drop(FINISHED.wait_while(lock(), |running| running.contains_key(hung)).unwrap());
+        drop(FINISHED.wait_while(RUNNING.lock(), |running| running.contains_key(hung)).unwrap());
         assert_eq!(run_within(long, hung, || Ok(3)).unwrap(), Some(3));
     }
 }

@@ -1,7 +1,6 @@
 //! Starts, signals and stops a created container through its shim.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::error::{IoContext, RuntimeError};
@@ -10,6 +9,7 @@ use super::shim_client::{ShimClient, ShimResponse, is_final};
 use super::{Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Request, State};
+use crate::base::sync::Mutex;
 use crate::base::time::Wall;
 use crate::host::os::failpoint::{Point, hit};
 
@@ -193,7 +193,7 @@ pub(super) fn log_counts(paths: &TaskPaths) -> Option<(u64, u64)> {
 /// take the connections that starting, stopping and health checks need.
 fn query_state(paths: &TaskPaths) -> Option<State> {
     static QUERY: Mutex<()> = Mutex::new(());
-    let _guard = QUERY.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = QUERY.lock();
     let client = ShimClient::connect(&paths.exec).ok()??;
     client.hello().ok()?;
     client.wait_state(QUERY_TIMEOUT, |_| true).ok()?

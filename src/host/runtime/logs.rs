@@ -21,6 +21,7 @@ use super::lifecycle::log_counts;
 use super::log_files::{LogSelector, list_log_files, open_log_file, open_tail};
 use super::{Runtime, TaskPaths};
 use crate::base::id::TaskId;
+use crate::host::os::poll;
 
 /// The longest entry that is read; the shim writes none as long as this.
 const ENTRY_BYTES_MAX: u64 = 256 * 1024;
@@ -262,10 +263,7 @@ impl LogReader {
         };
         let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
         let mut polls = [PollFd::new(notify.as_fd(), PollFlags::POLLIN)];
-        match poll(&mut polls, timeout) {
-            Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-            Err(err) => return Err(err).context("wait for", self.paths.log()),
-        }
+        poll::wait(&mut polls, timeout).context("wait for", self.paths.log())?;
         // Drain the events. Only the wakeup matters.
         while notify.read_events().is_ok_and(|events| !events.is_empty()) {}
         Ok(())

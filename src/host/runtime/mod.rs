@@ -367,4 +367,4 @@ fn has_shim(paths: &TaskPaths) -> Result<bool, RuntimeError> {
 /// Capacity of the watcher's two channels. Senders wait when one is full.
 const EVENTS_MAX: usize = 1_024;
 
-type Shared<T> = Arc<std::sync::Mutex<T>>;
+type Shared<T> = Arc<crate::base::sync::Mutex<T>>;

@@ -61,7 +61,7 @@ impl Orphan {
         // In the node's PID namespace, the other processes outlive the first one.
         let id = self.task.to_string();
         if let Err(err) = Cgroups::detect(&self.cgroup_parent).and_then(|it| it.kill(&id)) {
-            log::warn!("task {id}: {}", err.full_text());
+            log_chain!(warn, err, "task {id}");
         }
     }
 

@@ -13,7 +13,6 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -24,6 +23,7 @@ use super::orphan::Orphan;
 use super::{Runtime, volume};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
+use crate::base::sync::Mutex;
 
 /// How long containers stay paused without a call of [`Pause::renew`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,7 +83,7 @@ impl Runtime {
     /// # Errors
     /// If a container cannot be frozen. The others are then thawed again.
     pub(crate) fn pause_writers(&self, volume: &str) -> Result<Pause<'_>, RuntimeError> {
-        let mut state = self.pauses.lock();
+        let mut state = self.pauses.0.lock();
         state.last_id += 1;
         let id = state.last_id;
         state.pauses.insert(id, Target { volume: volume.to_owned(), started: BTreeSet::new() });
@@ -100,7 +100,7 @@ impl Runtime {
 
     /// Registers a pause as a holder of the task, and starts the task's watchdog if necessary.
     fn hold(&self, task: TaskId, id: u64) -> Result<(), RuntimeError> {
-        let mut state = self.pauses.lock();
+        let mut state = self.pauses.0.lock();
         if let Some(frozen) = state.frozen.get_mut(&task)
             && frozen.watchdog.heartbeat()
         {
@@ -118,7 +118,7 @@ impl Runtime {
 
     /// Thaws a container so that it handles a signal, as `runc kill` does. Ends its pauses.
     pub(crate) fn thaw(&self, task: TaskId) {
-        self.thaw_locked(&mut self.pauses.lock(), task);
+        self.thaw_locked(&mut self.pauses.0.lock(), task);
     }
 
     fn thaw_locked(&self, state: &mut State, task: TaskId) {
@@ -127,9 +127,7 @@ impl Runtime {
             .cgroups
             .thaw(&task.to_string())
             .and_then(|()| ignore_not_found(fs::remove_file(&marker)).context("remove", &marker));
-        if let Err(err) = thawed {
-            log::warn!("task {task}: cannot resume it: {}", err.full_text());
-        }
+        log_err_chain!(warn, thawed, "task {task}: cannot resume it");
         state.frozen.remove(&task);
     }
 
@@ -143,7 +141,7 @@ impl Runtime {
 
     /// Records the task's start in the active pauses of its volumes.
     pub(super) fn record_start(&self, task: TaskId) {
-        for target in self.pauses.lock().pauses.values_mut() {
+        for target in self.pauses.0.lock().pauses.values_mut() {
             if self.is_writer(task, &target.volume).unwrap_or(true) {
                 target.started.insert(task);
             }
@@ -152,16 +150,16 @@ impl Runtime {
 
     /// Whether a pause has frozen the container.
     pub(crate) fn is_paused(&self, task: TaskId) -> bool {
-        let is_held = self.pauses.lock().frozen.contains_key(&task);
+        let is_held = self.pauses.0.lock().frozen.contains_key(&task);
         is_held && self.cgroups.is_frozen(&task.to_string())
     }
 
     /// Runs a health check, unless the container is paused. Discards the result if a pause began
     /// in the meantime, because the check may have been frozen too.
     pub(crate) fn unless_paused<T>(&self, task: TaskId, check: impl FnOnce() -> T) -> Option<T> {
-        let last_id = self.pauses.lock().last_id;
+        let last_id = self.pauses.0.lock().last_id;
         let result = (!self.is_paused(task)).then(check)?;
-        let is_valid = !self.is_paused(task) && self.pauses.lock().last_id == last_id;
+        let is_valid = !self.is_paused(task) && self.pauses.0.lock().last_id == last_id;
         is_valid.then_some(result)
     }
 
@@ -212,7 +210,7 @@ impl Pause<'_> {
     /// If a container may have written to the volume since the pause began.
     pub(crate) fn renew(&self) -> Result<(), PauseError> {
         let mut writers = self.runtime.running_writers(&self.volume)?;
-        let mut state = self.runtime.pauses.lock();
+        let mut state = self.runtime.pauses.0.lock();
         for task in &self.tasks {
             let frozen = state.frozen.get_mut(task).filter(|it| it.holders.contains(&self.id));
             let is_held = frozen.is_some_and(|frozen| frozen.watchdog.heartbeat());
@@ -228,7 +226,7 @@ impl Pause<'_> {
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        let mut state = self.runtime.pauses.lock();
+        let mut state = self.runtime.pauses.0.lock();
         state.pauses.remove(&self.id);
         for task in &self.tasks {
             // Without an entry, a concurrent stop may have thawed the task before it was frozen.
@@ -240,12 +238,6 @@ impl Drop for Pause<'_> {
                 self.runtime.thaw_locked(&mut state, *task);
             }
         }
-    }
-}
-
-impl Pauses {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

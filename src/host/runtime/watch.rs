@@ -5,8 +5,8 @@
 //! the exit is reported.
 
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender, bounded};
@@ -109,7 +109,7 @@ impl Watcher {
     }
 
     fn send(&self, request: WatchRequest) {
-        lock(&self.requests).push(request);
+        self.requests.lock().push(request);
         self.wake();
     }
 
@@ -131,10 +131,6 @@ impl Drop for Watcher {
             log::error!("the thread that waits for containers had panicked");
         }
     }
-}
-
-fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What to do with a shim's connection after polling it.
@@ -192,7 +188,7 @@ impl WatchLoop {
             if ready[0] {
                 // Its value does not matter.
                 while self.wake.read().is_ok_and(|value| value > 1) {}
-                for request in std::mem::take(&mut *lock(&self.requests)) {
+                for request in std::mem::take(&mut *self.requests.lock()) {
                     match request {
                         WatchRequest::Add(task, Some(client)) => self.shims.push((task, client)),
                         WatchRequest::Add(task, None) => self.unconnected.push(task),
@@ -220,9 +216,7 @@ impl WatchLoop {
     fn send_hello_to_all(&self) {
         for (task, client) in &self.shims {
             // A disconnect is detected by polling, and a reconnect sends the handshake again.
-            if let Err(err) = client.hello() {
-                log::debug!("task {task}: {}", err.full_text());
-            }
+            log_err_chain!(debug, client.hello(), "task {task}");
         }
     }
 
@@ -261,7 +255,7 @@ impl WatchLoop {
                 return ReconnectOutcome::Retry;
             }
             Ok(false) => {}
-            Err(err) => log::warn!("task {task}: {}", err.full_text()),
+            Err(err) => log_chain!(warn, err, "task {task}"),
         }
         if !paths.exec.exists() {
             // Already cleaned up, so there is nothing to report.
@@ -273,7 +267,7 @@ impl WatchLoop {
         match read_exit(&paths, task) {
             Ok(exit) => self.report_exit(task, exit.unwrap_or_else(ExitRecord::lost)),
             Err(err) => {
-                log::error!("task {task}: {}", err.full_text());
+                log_chain!(error, err, "task {task}");
                 self.report_exit(task, ExitRecord::lost());
             }
         }

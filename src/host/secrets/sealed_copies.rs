@@ -8,11 +8,12 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ring::digest::{SHA256, digest};
 
 use crate::base::error_chain;
+use crate::base::io_error::ignore_not_found;
+use crate::base::sync::Mutex;
 use crate::host::disk::FileError;
 use crate::host::disk::sealed::{Sealed, Secret};
 use crate::host::disk::state_file;
@@ -49,7 +50,7 @@ impl SealedCopies {
     /// Reads the copies. Deletes those that cannot be read, which a manager will send again.
     #[must_use]
     pub(crate) fn load(&self) -> Contents {
-        let mut written = lock(&self.written);
+        let mut written = self.written.lock();
         written.clear();
         let secret = self.read_secret().ok().flatten();
         for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
@@ -71,19 +72,20 @@ impl SealedCopies {
 
     /// Sets what the next [`flush`](Self::flush) puts on the disk. Never waits for I/O.
     pub(crate) fn set(&self, contents: Contents) {
-        *lock(&self.pending) = Some(contents);
+        *self.pending.lock() = Some(contents);
     }
 
     /// Makes the disk match the last [`set`](Self::set). After a failure, the next call tries again.
     pub(crate) fn flush(&self) {
-        let mut written = lock(&self.written);
-        let Some(desired) = lock(&self.pending).take() else { return };
+        let mut written = self.written.lock();
+        let Some(desired) = self.pending.lock().take() else { return };
         if let Err(err) = self.reconcile(&mut written, &desired) {
-            let err = error_chain::format(&err);
-            log::warn!(
-                "cannot update the sealed copies that tasks need for an offline reboot: {err}"
+            log_chain!(
+                warn,
+                err,
+                "cannot update the sealed copies that tasks need for an offline reboot"
             );
-            lock(&self.pending).get_or_insert(desired);
+            self.pending.lock().get_or_insert(desired);
         }
     }
 
@@ -92,8 +94,8 @@ impl SealedCopies {
     /// # Errors
     /// When a file cannot be removed.
     pub(crate) fn clear(&self) -> Result<(), StateFileError> {
-        let mut written = lock(&self.written);
-        *lock(&self.pending) = None;
+        let mut written = self.written.lock();
+        *self.pending.lock() = None;
         self.remove_all(&mut written)
     }
 
@@ -125,12 +127,8 @@ impl SealedCopies {
             state_file::remove(&self.key_file)?;
         }
         written.clear();
-        match fs::remove_dir_all(&self.directory) {
-            Err(err) if err.kind() != io::ErrorKind::NotFound => {
-                Err(FileError::new("remove", &self.directory, err).into())
-            }
-            Ok(()) | Err(_) => Ok(()),
-        }
+        ignore_not_found(fs::remove_dir_all(&self.directory))
+            .map_err(|err| FileError::new("remove", &self.directory, err).into())
     }
 
     /// The key of the existing copies. Creates a key and the directory for the first copy.
@@ -177,10 +175,6 @@ fn encode_plaintext(key: &Key, content: &Content, path: &Path) -> Result<Vec<u8>
 fn read_copy(path: &Path, secret: &Secret) -> Option<(Key, Content)> {
     let sealed: Sealed = state_file::read(path, Kind::SEALED_COPY, VERSION).ok()??;
     postcard::from_bytes(&secret.open(PURPOSE, b"", &sealed)?).ok()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ impl Control {
             listener: None,
             lock: Some(lock),
             build: build.to_owned(),
-            connections: Slab::new(),
+            connections: Slab::default(),
             predecessors: Vec::new(),
             previous: None,
             refused: 0,

@@ -85,11 +85,11 @@ impl Dns {
             deferred: VecDeque::new(),
             cache: Cache::default(),
             servers: Servers::new(resolv_conf),
-            upstream: Slab::new(),
+            upstream: Slab::default(),
             upstream_index: BTreeMap::new(),
-            retry_timers: TimerQueue::new(),
-            connections: Slab::new(),
-            idle_timers: TimerQueue::new(),
+            retry_timers: TimerQueue::default(),
+            connections: Slab::default(),
+            idle_timers: TimerQueue::default(),
         }
     }
 

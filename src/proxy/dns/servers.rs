@@ -60,9 +60,7 @@ impl Servers {
             let mut text = String::new();
             let read = std::fs::File::open(&self.file)
                 .and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
-            if let Err(error) = read {
-                log::debug!("cannot read {}: {error}", self.file.display());
-            }
+            log_err!(debug, read, "cannot read {}", self.file.display());
             let list = parse_resolv_conf(&text, resolver);
             if list != self.host {
                 (self.host, self.first) = (list, 0);

@@ -83,8 +83,6 @@ impl Injector {
             self.packet_id = self.packet_id.wrapping_add(1);
             sent = packet::fragments(packet, self.packet_id).iter().try_for_each(|part| send(part));
         }
-        if let Err(errno) = sent {
-            log::debug!("cannot send a packet to {to}: {errno}");
-        }
+        log_err!(debug, sent, "cannot send a packet to {to}");
     }
 }

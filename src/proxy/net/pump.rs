@@ -326,8 +326,8 @@ fn splice_some(
     splice(from, None, to, None, bytes, flags)
 }
 
-impl BufferPool {
-    pub(crate) fn new() -> Self {
+impl Default for BufferPool {
+    fn default() -> Self {
         Self {
             scratch: vec![0; COPY_BYTES].into_boxed_slice(),
             pipes: Default::default(),
@@ -336,7 +336,9 @@ impl BufferPool {
             spliced: 0,
         }
     }
+}
 
+impl BufferPool {
     fn copy_pending(&mut self, from: usize, to: usize) -> Pending {
         let mut bytes =
             self.idle_buffers.pop().unwrap_or_else(|| vec![0; COPY_BYTES].into_boxed_slice());
@@ -417,7 +419,7 @@ mod tests {
                     shutdown(task.as_raw_fd(), Shutdown::Write).unwrap();
                 }
                 let mut pump = Pump { readable: true, hung_up: true, dead, ..Pump::default() };
-                let step = pump.forward(&mut BufferPool::new(), source.as_fd(), sink.as_fd());
+                let step = pump.forward(&mut BufferPool::default(), source.as_fd(), sink.as_fd());
                 assert_eq!((step == Step::Eof, pump.bytes), (sends_fin, 3));
                 unsent(&sink) > 0
             });

@@ -19,7 +19,7 @@ use crate::proxy::slab::{Key, Slab};
 const ACCEPT_BATCH_MAX: usize = 64;
 
 /// All published ports.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Ports {
     ports: Slab<Port>,
     by_address: BTreeMap<ListenKey, Key>,
@@ -88,12 +88,6 @@ impl Port {
             Ok(()) => (Some(socket), None),
             Err(errno) => (None, Some(PortFault::Errno(errno as i32))),
         };
-    }
-}
-
-impl Default for Ports {
-    fn default() -> Self {
-        Self { ports: Slab::new(), by_address: BTreeMap::new() }
     }
 }
 

@@ -41,7 +41,7 @@ use crate::proxy::slab::{Key, Slab, TimerQueue};
 use crate::proxy::tunnel::{StreamEvent, StreamStatus, Tunnels};
 
 /// All flows and their timers. A flow is in at most one timer queue.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Tcp {
     flows: Slab<Flow>,
     /// Dialling flows that try another task at their deadline.
@@ -72,21 +72,6 @@ pub(super) struct IncomingDatagrams {
 }
 
 impl Tcp {
-    pub(super) fn new() -> Self {
-        Self {
-            flows: Slab::new(),
-            hedge_timers: TimerQueue::new(),
-            dial_timers: TimerQueue::new(),
-            keepalive_timers: TimerQueue::new(),
-            reset_timers: TimerQueue::new(),
-            yielded: VecDeque::new(),
-            buffers: BufferPool::new(),
-            held_syns: HeldSyns::default(),
-            quotas: TaskQuotas::default(),
-            incoming_datagrams: Vec::new(),
-        }
-    }
-
     pub(super) fn take_incoming_datagrams(&mut self) -> Vec<IncomingDatagrams> {
         std::mem::take(&mut self.incoming_datagrams)
     }

@@ -65,7 +65,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let cx = Context::new(Limits { flows: 4, sessions: 4 }).unwrap();
-        Self { cx, tcp: Tcp::new(), tunnels: Tunnels::new() }
+        Self { cx, tcp: Tcp::default(), tunnels: Tunnels::default() }
     }
 
     /// Adds a flow whose task has just accepted.

@@ -33,7 +33,7 @@ pub(super) const INCOMING_MAX: usize = 4_224;
 const ACCEPT_BATCH_MAX: usize = 16;
 
 /// The timeouts of the handshakes in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Handshakes {
     outgoing: TimerQueue,
     incoming: TimerQueue,
@@ -41,10 +41,6 @@ pub(super) struct Handshakes {
 }
 
 impl Handshakes {
-    pub(super) const fn new() -> Self {
-        Self { outgoing: TimerQueue::new(), incoming: TimerQueue::new(), incoming_count: 0 }
-    }
-
     pub(super) fn next_deadline(&self, tunnels: &mut Slab<Tunnel>) -> Option<u64> {
         earliest(self.outgoing.next_deadline(tunnels), self.incoming.next_deadline(tunnels))
     }

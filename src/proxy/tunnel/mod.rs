@@ -67,7 +67,7 @@ const IDLE_TIMEOUT_US: u64 = 60_000_000;
 const READS_MAX: usize = 8;
 
 /// All tunnels, their streams, and the state of the other nodes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Tunnels {
     /// Without credentials there are no tunnels.
     credentials: Option<TunnelCredentials>,
@@ -131,26 +131,6 @@ impl Peer {
 }
 
 impl Tunnels {
-    pub(super) fn new() -> Self {
-        Self {
-            credentials: None,
-            listener: None,
-            tunnels: Slab::new(),
-            streams: Slab::new(),
-            buffers: Buffers::default(),
-            peers: BTreeMap::new(),
-            network_members: BTreeSet::new(),
-            handshakes: Handshakes::new(),
-            relay: Relay::new(),
-            idle_timers: TimerQueue::new(),
-            yielded: VecDeque::new(),
-            events: VecDeque::new(),
-            paused: None,
-            health_check_at: None,
-            reconnect_at: None,
-        }
-    }
-
     pub(super) const fn is_empty(&self) -> bool {
         self.tunnels.len() == 0 && self.relay.is_empty()
     }

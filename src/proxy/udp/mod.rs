@@ -40,7 +40,7 @@ const BATCH_MAX: usize = 64;
 const DATAGRAM_BYTES_MAX: usize = 65_536;
 
 /// All UDP sessions.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Udp {
     sessions: Slab<Session>,
     by_client: HashMap<(Target, Origin), Key>,
@@ -55,18 +55,6 @@ pub(super) struct Udp {
 }
 
 impl Udp {
-    pub(super) fn new() -> Self {
-        Self {
-            sessions: Slab::new(),
-            by_client: HashMap::new(),
-            by_endpoints: HashMap::new(),
-            by_host: SessionsByHost::default(),
-            idle_timers: [const { TimerQueue::new() }; 3],
-            buffer: Vec::new(),
-            cmsg_buffer: Vec::new(),
-        }
-    }
-
     /// The number of sessions.
     pub(super) const fn len(&self) -> usize {
         self.sessions.len()
@@ -397,7 +385,7 @@ mod tests {
 
     #[test]
     fn draining_keeps_a_udp_port_until_its_last_session_ends() {
-        let (mut cx, mut udp) = (context(), Udp::new());
+        let (mut cx, mut udp) = (context(), Udp::default());
         let ports = [53, 54].map(|port| {
             let (socket, _) = socket::pair().unwrap();
             cx.routes.ports.adopt(&cx.poller, ListenKey::any(port, Protocol::Udp), socket)
@@ -424,7 +412,7 @@ mod tests {
 
     #[test]
     fn one_off_remote_sessions_expire_first() {
-        let (mut cx, mut udp) = (context(), Udp::new());
+        let (mut cx, mut udp) = (context(), Udp::default());
         let target = Target::Port(Key { index: 0, generation: 0 });
         let mut tasks = Vec::new();
         for (port, is_remote, responses) in

@@ -15,7 +15,6 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag};
 use nix::poll::{PollFd, PollFlags};
 use nix::sys::socket::{
@@ -180,10 +179,7 @@ fn stream_socket() -> nix::Result<OwnedFd> {
 fn listen_in(dir: &Path, name: &str) -> nix::Result<UnixListener> {
     let dir = nix::fcntl::open(dir, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     let path = super::short_path(&dir, name);
-    match nix::unistd::unlink(path.as_str()) {
-        Ok(()) | Err(Errno::ENOENT) => {}
-        Err(errno) => return Err(errno),
-    }
+    super::unlink_if_exists(path.as_str())?;
     let listener = stream_socket()?;
     bind(listener.as_raw_fd(), &UnixAddr::new(path.as_str())?)?;
     let mode = Mode::from_bits_truncate(0o666);

@@ -3,12 +3,13 @@
 //! It consists of named JSON sections, each of which is replaced as a whole. `page/types.js`
 //! describes them.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::base::sync::Mutex;
 
 /// A resource that has its own polling thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,12 +37,8 @@ struct State {
 }
 
 impl Feed {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn update(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.lock());
+        change(&mut self.state.lock());
         self.changed.notify_all();
     }
 
@@ -50,7 +47,8 @@ impl Feed {
         timeout: Duration,
         done: impl Fn(&State) -> bool,
     ) -> MutexGuard<'_, State> {
-        let result = self.changed.wait_timeout_while(self.lock(), timeout, |state| !done(state));
+        let result =
+            self.changed.wait_timeout_while(self.state.lock(), timeout, |state| !done(state));
         result.unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -95,7 +93,7 @@ impl Feed {
 
     /// The IDs of the nodes whose usage can be requested.
     pub(super) fn ready_nodes(&self) -> Vec<String> {
-        self.lock().ready_nodes.clone()
+        self.state.lock().ready_nodes.clone()
     }
 
     pub(super) fn set_ready_nodes(&self, ids: Vec<String>) {
@@ -113,6 +111,6 @@ impl Feed {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        !self.lock().is_closed
+        !self.state.lock().is_closed
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use super::guard::Guard;
 use super::http::{self, Refusal, Request};
 use super::poller::Poller;
 use super::{assets, logs};
+use crate::base::sync::Mutex;
 use crate::cli::client::Client;
 
 /// Maximum number of connections. Further ones get status 503.
@@ -120,7 +121,7 @@ impl Server {
     }
 
     fn shared_poller(&self) -> io::Result<Arc<Poller>> {
-        let mut shared = self.poller.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.poller.lock();
         if let Some(poller) = shared.upgrade() {
             return Ok(poller);
         }

@@ -7,7 +7,7 @@ use crate::base::duration::format_duration;
 use crate::base::units::{bytes_size, format_cpus};
 use crate::cli::args::run_flags;
 use crate::cli::output::age;
-use crate::cli::text::capitalize;
+use crate::cli::text::{capitalize, write_if_set};
 use crate::model::engine::Labels;
 use crate::model::engine::container_spec::{ContainerSpec, HealthConfig};
 use crate::model::engine::service::{PortConfig, Service, UpdateConfig};
@@ -170,21 +170,13 @@ fn write_update_config(
 fn container(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
     writeln!(out, "ContainerSpec:\n Image:\t\t{}", spec.image)?;
     let words = |list: &[String]| list.iter().map(|word| format!("{word} ")).collect::<String>();
-    if !spec.args.is_empty() {
-        writeln!(out, " Args:\t\t{}", words(&spec.args))?;
-    }
-    if !spec.env.is_empty() {
-        writeln!(out, " Env:\t\t{}", words(&spec.env))?;
-    }
-    if !spec.dir.is_empty() {
-        writeln!(out, " Dir:\t\t{}", spec.dir)?;
-    }
+    write_if_set(out, " Args:\t\t", &words(&spec.args))?;
+    write_if_set(out, " Env:\t\t", &words(&spec.env))?;
+    write_if_set(out, " Dir:\t\t", &spec.dir)?;
     if let Some(init) = spec.init {
         writeln!(out, " Init:\t\t{init}")?;
     }
-    if !spec.user.is_empty() {
-        writeln!(out, " User: {}", spec.user)?;
-    }
+    write_if_set(out, " User: ", &spec.user)?;
     run_flags::pretty(out, spec)?;
     if !spec.capability_add.is_empty() || !spec.capability_drop.is_empty() {
         writeln!(out, "Capabilities:")?;
@@ -231,31 +223,30 @@ fn container(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
 
 fn resources(out: &mut String, resources: &ResourceRequirements) -> fmt::Result {
     writeln!(out, "Resources:")?;
-    let bytes = |bytes: i64| bytes_size(bytes.unsigned_abs());
     if let Some(reserved) =
         resources.reservations.as_ref().filter(|r| r.nano_cpus > 0 || r.memory_bytes > 0)
     {
         writeln!(out, " Reservations:")?;
-        if reserved.nano_cpus > 0 {
-            writeln!(out, "  CPU:\t\t{}", format_cpus(reserved.nano_cpus))?;
-        }
-        if reserved.memory_bytes > 0 {
-            writeln!(out, "  Memory:\t{}", bytes(reserved.memory_bytes))?;
-        }
+        write_cpu_and_memory(out, reserved.nano_cpus, reserved.memory_bytes)?;
     }
     if let Some(limits) =
         resources.limits.as_ref().filter(|l| l.nano_cpus > 0 || l.memory_bytes > 0 || l.pids > 0)
     {
         writeln!(out, " Limits:")?;
-        if limits.nano_cpus > 0 {
-            writeln!(out, "  CPU:\t\t{}", format_cpus(limits.nano_cpus))?;
-        }
-        if limits.memory_bytes > 0 {
-            writeln!(out, "  Memory:\t{}", bytes(limits.memory_bytes))?;
-        }
+        write_cpu_and_memory(out, limits.nano_cpus, limits.memory_bytes)?;
         if limits.pids > 0 {
             writeln!(out, "  PIDs:\t\t{}", limits.pids)?;
         }
+    }
+    Ok(())
+}
+
+fn write_cpu_and_memory(out: &mut String, nano_cpus: i64, memory_bytes: i64) -> fmt::Result {
+    if nano_cpus > 0 {
+        writeln!(out, "  CPU:\t\t{}", format_cpus(nano_cpus))?;
+    }
+    if memory_bytes > 0 {
+        writeln!(out, "  Memory:\t{}", bytes_size(memory_bytes.unsigned_abs()))?;
     }
     Ok(())
 }

@@ -15,17 +15,18 @@ use crate::model::engine::task::Task;
 
 /// Lists the tasks of services. Warnings and unknown services are reported after the table.
 pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
+    let list = &args.list;
     let (services, missing) = resolve(&ctx.client, &args.services)?;
     let ids: Vec<String> = services.iter().map(|service| service.id.clone()).collect();
     if !ids.is_empty() {
         let filters = filters(&ctx.client, args, &ids)?;
         let listed: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
         let text = {
-            let mut names = NameResolver::new(&ctx.client, !args.no_resolve);
-            let is_table = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
-            let truncate_ids = !args.no_trunc && !args.quiet;
-            let rows = tasks::rows(listed, &mut names, !args.no_trunc, truncate_ids, is_table);
-            LISTING.text(&rows, args.format.as_deref(), args.quiet)?
+            let mut names = NameResolver::new(&ctx.client, !list.no_resolve);
+            let is_table = list.format.as_deref().is_none_or(|format| format.starts_with("table"));
+            let truncate_ids = !list.no_trunc && !list.quiet;
+            let rows = tasks::rows(listed, &mut names, !list.no_trunc, truncate_ids, is_table);
+            LISTING.text(&rows, list.format.as_deref(), list.quiet)?
         };
         ctx.print(&text)?;
     }
@@ -56,7 +57,7 @@ fn resolve(client: &Client, names: &[String]) -> Result<(Vec<Service>, Vec<Strin
 
 /// Builds the task filters: the user's, with node names resolved to ids, plus the services.
 fn filters(client: &Client, args: &Ps, ids: &[String]) -> Result<Filters, CliError> {
-    let mut filters = Filters::new(&args.filter);
+    let mut filters = Filters::new(&args.list.filter);
     for name in filters.take("node") {
         let name = resolve_node(client, &name)?;
         let node: Node = client.get(&format!("/nodes/{}", crate::cli::client::encode(&name)))?;

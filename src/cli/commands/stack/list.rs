@@ -2,7 +2,7 @@
 
 use super::cluster::{self, stack_of};
 use crate::base::collections::BTreeMap;
-use crate::cli::args::service::Ps as ServicePs;
+use crate::cli::args::service::{Ps as ServicePs, PsArgs};
 use crate::cli::args::stack::{Ls, Ps, Services};
 use crate::cli::client::query::Filters;
 use crate::cli::commands::service;
@@ -47,7 +47,6 @@ pub(super) fn tasks(args: Ps, ctx: &mut Context) -> Result<(), CliError> {
     if services.is_empty() {
         return Err(plain(format!("nothing found in stack: {}", args.stack)));
     }
-    let Ps { filter, format, no_resolve, no_trunc, quiet, .. } = args;
     let services = services.into_iter().map(|service| service.id).collect();
-    service::ps::run(&ServicePs { filter, format, no_resolve, no_trunc, quiet, services }, ctx)
+    service::ps::run(&ServicePs { own: PsArgs { services }, list: args.list }, ctx)
 }

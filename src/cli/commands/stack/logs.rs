@@ -36,17 +36,7 @@ pub(super) fn run(args: Logs, ctx: &mut Context) -> Result<(), CliError> {
     if requested.is_empty() {
         ids.extend(services.iter().map(|service| service.id.as_str()));
     }
-    let options = ServiceLogs {
-        details: false,
-        no_resolve: false,
-        no_trunc: false,
-        target: stack,
-        follow,
-        no_task_ids,
-        raw,
-        since,
-        tail,
-        timestamps,
-    };
+    let options =
+        ServiceLogs { follow, no_task_ids, raw, since, tail, timestamps, ..ServiceLogs::default() };
     service::logs::run_merged(&ids, &options, ctx)
 }

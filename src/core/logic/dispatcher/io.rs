@@ -33,11 +33,7 @@ pub struct Context<'a> {
     pub gossip_heartbeats: &'a dyn Fn() -> BTreeMap<NodeId, Time>,
 }
 
-impl std::fmt::Debug for Context<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Context").finish_non_exhaustive()
-    }
-}
+impl_debug!(Context<'_> { .. });
 
 /// An authenticated node's request to open a session.
 #[derive(Clone, Debug)]

@@ -1,9 +1,9 @@
 //! Bootstraps a cluster, and forces a new one after quorum is permanently lost.
 
-use super::command::CommandOutcome;
+use super::command::{CommandOutcome, Request};
 use super::io::{CommandError, Input, Output};
 use super::{Leadership, Manager};
-use crate::base::id::{NetworkId, RequestId};
+use crate::base::id::NetworkId;
 use crate::base::time::{Now, Time};
 use crate::logic::allocator::{self, subnets};
 use crate::model::cluster::{BootstrapOptions, Cluster, ClusterSpec};
@@ -110,8 +110,7 @@ impl Manager {
     /// Updates the cluster spec.
     pub(super) fn update_cluster(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         version: u64,
         spec: ClusterSpec,
     ) -> CommandOutcome {
@@ -131,12 +130,7 @@ impl Manager {
             floating_ip,
             ..old.as_ref().clone()
         };
-        self.put(
-            now,
-            request,
-            Precondition::Version(id, version),
-            Object::Cluster(Box::new(cluster)),
-        )
+        self.put(request, Precondition::Version(id, version), Object::Cluster(Box::new(cluster)))
     }
 
     fn new_network(&mut self, name: &str, subnet: Subnet, ingress: bool) -> Network {

@@ -25,6 +25,14 @@ use crate::model::spec_check::ValidSpec;
 /// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
 pub(super) type CommandOutcome = Result<Option<Reply>, CommandError>;
 
+/// The request whose command the leader is executing.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    pub(super) id: RequestId,
+    /// The time of the execution.
+    pub(super) now: Now,
+}
+
 impl Manager {
     pub(super) fn handle_command(
         &mut self,
@@ -57,7 +65,7 @@ impl Manager {
         if self.leader.in_flight.attach_retry(request) {
             return;
         }
-        match self.execute(now, request, command, out) {
+        match self.execute(Request { id: request, now }, command, out) {
             Ok(None) => {}
             Ok(Some(reply)) => out.push(Output::Reply { request, reply: Ok(reply) }),
             Err(error) => out.push(Output::Reply { request, reply: Err(error) }),
@@ -67,52 +75,51 @@ impl Manager {
     /// Validates a write against the planned store, and proposes it.
     fn execute(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         command: Command,
         out: &mut Vec<Output>,
     ) -> CommandOutcome {
         match command {
-            Command::CreateService { spec } => self.create_service(now, request, *spec),
+            Command::CreateService { spec } => self.create_service(request, *spec),
             Command::UpdateService { id, version, spec } => {
-                self.update_service(now, request, id, version, spec.map(|spec| *spec))
+                self.update_service(request, id, version, spec.map(|spec| *spec))
             }
-            Command::RemoveService { id } => self.remove_service(now, request, id),
+            Command::RemoveService { id } => self.remove_service(request, id),
             Command::AddNode { id, description, role, address, manager } => {
                 let new = NewNode { id, description: *description, role, address, manager };
-                self.add_node(now, request, new)
+                self.add_node(request, new)
             }
             Command::UpdateNode { id, version, spec } => {
-                self.update_node(now, request, id, version, spec)
+                self.update_node(request, id, version, spec)
             }
-            Command::RemoveNode { id, force } => self.remove_node(now, request, id, force),
-            Command::CreateSecret(new) => self.create_secret(now, request, *new),
-            Command::CreateConfig(new) => self.create_config(now, request, *new),
+            Command::RemoveNode { id, force } => self.remove_node(request, id, force),
+            Command::CreateSecret(new) => self.create_secret(request, *new),
+            Command::CreateConfig(new) => self.create_config(request, *new),
             Command::LabelSecret { id, version, labels } => {
-                self.label_secret(now, request, id, version, labels)
+                self.label_secret(request, id, version, labels)
             }
             Command::LabelConfig { id, version, labels } => {
-                self.label_config(now, request, id, version, labels)
+                self.label_config(request, id, version, labels)
             }
-            Command::RemoveSecret { id } => self.remove_secret(now, request, id),
-            Command::RemoveConfig { id } => self.remove_config(now, request, id),
+            Command::RemoveSecret { id } => self.remove_secret(request, id),
+            Command::RemoveConfig { id } => self.remove_config(request, id),
             Command::SetResource { kind, name, payload } => {
-                self.set_resource(now, request, (kind, name), None, payload)
+                self.set_resource(request, (kind, name), None, payload)
             }
             Command::ReplaceResource { kind, name, version, payload } => {
-                self.set_resource(now, request, (kind, name), Some(version), payload)
+                self.set_resource(request, (kind, name), Some(version), payload)
             }
-            Command::RemoveResource { id } => self.remove_resource(now, request, id),
+            Command::RemoveResource { id } => self.remove_resource(request, id),
             Command::UpdateCluster { version, spec } => {
-                self.update_cluster(now, request, version, *spec)
+                self.update_cluster(request, version, *spec)
             }
-            Command::CreateNetwork(requested) => self.create_network(now, request, *requested),
-            Command::RemoveNetwork { id } => self.remove_network(now, request, id),
-            Command::Transfer { to } => self.transfer_leadership(now, to, out),
-            Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
-            Command::ReleaseVolume(name) => self.release_volume(now, request, &name),
-            Command::MoveVolume(command) => self.move_volume(now, request, command),
-            Command::ClaimData(command) => self.claim_data(now, request, &command),
+            Command::CreateNetwork(requested) => self.create_network(request, *requested),
+            Command::RemoveNetwork { id } => self.remove_network(request, id),
+            Command::Transfer { to } => self.transfer_leadership(request.now, to, out),
+            Command::FinalizeUpgrade(level) => self.finalize_upgrade(request, level),
+            Command::ReleaseVolume(name) => self.release_volume(request, &name),
+            Command::MoveVolume(command) => self.move_volume(request, command),
+            Command::ClaimData(command) => self.claim_data(request, &command),
             Command::Read => Ok(None),
         }
     }
@@ -138,7 +145,7 @@ impl Manager {
         Ok(Some(Reply::Done))
     }
 
-    fn create_service(&mut self, now: Now, request: RequestId, spec: ValidSpec) -> CommandOutcome {
+    fn create_service(&mut self, request: Request, spec: ValidSpec) -> CommandOutcome {
         let spec = spec.into_spec();
         if self.leader.planned.service_named(&spec.name).is_some() {
             return Err(CommandError::Conflict(format!(
@@ -153,7 +160,7 @@ impl Manager {
         let service = Service {
             id,
             meta: Meta::default(),
-            job: jobs::next_run(spec.mode, None, now.wall),
+            job: jobs::next_run(spec.mode, None, request.now.wall),
             spec,
             previous_spec: None,
             spec_version: self.raft.last_index() + 1,
@@ -163,14 +170,13 @@ impl Manager {
         };
         let absent = Precondition::Absent(ObjectId::Service(id));
         let put = Change::Put(Object::Service(Box::new(service)));
-        self.write_request(now, request, vec![absent], vec![put])?;
+        self.write_request(request, vec![absent], vec![put])?;
         Ok(None)
     }
 
     fn update_service(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         id: ServiceId,
         version: u64,
         spec: Option<ValidSpec>,
@@ -187,7 +193,7 @@ impl Manager {
             None => {
                 service.update_status = Some(UpdateStatus {
                     state: UpdateState::RollbackStarted,
-                    started: Some(now.wall),
+                    started: Some(request.now.wall),
                     completed: None,
                     message: "manually requested rollback".to_owned(),
                 });
@@ -229,48 +235,51 @@ impl Manager {
             service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
         }
         service.ports = ports;
-        service.job = jobs::next_run(service.spec.mode, service.job, now.wall);
+        service.job = jobs::next_run(service.spec.mode, service.job, request.now.wall);
         let current = Precondition::Version(ObjectId::Service(id), version);
         let unused =
-            credentials::remove_unused(&self.leader.planned, now.wall, old, Some(&service));
+            credentials::remove_unused(&self.leader.planned, request.now.wall, old, Some(&service));
         let mut changes = vec![Change::Put(Object::Service(Box::new(service)))];
         changes.extend(unused);
-        self.write_request(now, request, vec![current], changes)?;
+        self.write_request(request, vec![current], changes)?;
         Ok(None)
     }
 
     /// Writes one object.
     pub(super) fn put(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         condition: Precondition,
         object: Object,
     ) -> CommandOutcome {
-        self.write_request(now, request, vec![condition], vec![Change::Put(object)])?;
+        self.write_request(request, vec![condition], vec![Change::Put(object)])?;
         Ok(None)
     }
 
     /// Removes one object that is at this version.
     pub(super) fn remove(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         id: ObjectId,
         version: u64,
     ) -> CommandOutcome {
         let current = Precondition::Version(id, version);
-        self.write_request(now, request, vec![current], vec![Change::Remove(id)])?;
+        self.write_request(request, vec![current], vec![Change::Remove(id)])?;
         Ok(None)
     }
 
-    fn remove_service(&mut self, now: Now, request: RequestId, id: ServiceId) -> CommandOutcome {
+    fn remove_service(&mut self, request: Request, id: ServiceId) -> CommandOutcome {
         let service = self.leader.planned.service(id).ok_or_else(|| service_not_found(id))?;
         let version = service.meta.version;
         let current = Precondition::Version(ObjectId::Service(id), version);
         let mut changes = vec![Change::Remove(ObjectId::Service(id))];
-        changes.extend(credentials::remove_unused(&self.leader.planned, now.wall, service, None));
-        self.write_request(now, request, vec![current], changes)?;
+        changes.extend(credentials::remove_unused(
+            &self.leader.planned,
+            request.now.wall,
+            service,
+            None,
+        ));
+        self.write_request(request, vec![current], changes)?;
         Ok(None)
     }
 

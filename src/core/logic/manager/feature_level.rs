@@ -9,9 +9,9 @@
 //! tasks that it can decode.
 
 use super::Manager;
-use super::command::CommandOutcome;
+use super::command::{CommandOutcome, Request};
 use super::io::{CommandError, Output, Reply};
-use crate::base::id::{NodeId, RequestId};
+use crate::base::id::NodeId;
 use crate::base::time::{Now, Span, Time};
 use crate::model::cluster::Cluster;
 use crate::model::encoding::schema::BASE_LEVEL;
@@ -64,12 +64,7 @@ impl Manager {
     }
 
     /// Ends the rollback window at the user's request. Only managers must support `level`.
-    pub(super) fn finalize_upgrade(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        level: u32,
-    ) -> CommandOutcome {
+    pub(super) fn finalize_upgrade(&mut self, request: Request, level: u32) -> CommandOutcome {
         if level <= self.feature_level() {
             return Ok(Some(Reply::Done));
         }
@@ -82,7 +77,7 @@ impl Manager {
         let current = Precondition::Version(ObjectId::Cluster(old.id), old.meta.version);
         let feature_level = level.max(old.feature_level);
         let cluster = Cluster { feature_level, ..old.as_ref().clone() };
-        self.put(now, request, current, Object::Cluster(Box::new(cluster)))
+        self.put(request, current, Object::Cluster(Box::new(cluster)))
     }
 
     /// The error for a change that needs a level above the cluster's.

@@ -316,12 +316,8 @@ pub struct Payload {
     pub as_written: AsWritten,
 }
 
-impl std::fmt::Debug for Payload {
-    /// Omits the data, so that secrets are never logged.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Payload").field("name", &self.name).finish_non_exhaustive()
-    }
-}
+// Omits the data, so that secrets are never logged.
+impl_debug!(Payload { name, .. });
 
 /// The result of a successful command.
 #[derive(Clone, Debug)]

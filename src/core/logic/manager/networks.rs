@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use super::Manager;
-use super::command::CommandOutcome;
+use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
-use crate::base::id::{NetworkId, RequestId};
-use crate::base::time::Now;
+use crate::base::id::NetworkId;
 use crate::logic::allocator::{self, AddressError, subnets};
 use crate::model::entry::Precondition;
 use crate::model::name::Name;
@@ -19,12 +18,7 @@ use crate::model::task::Task;
 const NETWORKS_MAX: usize = 1_024;
 
 impl Manager {
-    pub(super) fn create_network(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        spec: NetworkSpec,
-    ) -> CommandOutcome {
+    pub(super) fn create_network(&mut self, request: Request, spec: NetworkSpec) -> CommandOutcome {
         self.check_new_network(&spec)?;
         let planned = &self.leader.planned;
         let subnet = match spec.subnet {
@@ -57,7 +51,7 @@ impl Manager {
             ..defaults
         };
         let absent = Precondition::Absent(ObjectId::Network(id));
-        self.put(now, request, absent, Object::Network(Box::new(network)))
+        self.put(request, absent, Object::Network(Box::new(network)))
     }
 
     fn check_new_network(&self, spec: &NetworkSpec) -> Result<(), CommandError> {
@@ -89,12 +83,7 @@ impl Manager {
 
     /// Removes an unused network. Stopping tasks keep their addresses until they exit, but do not
     /// block the removal.
-    pub(super) fn remove_network(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        id: NetworkId,
-    ) -> CommandOutcome {
+    pub(super) fn remove_network(&mut self, request: Request, id: NetworkId) -> CommandOutcome {
         let planned = &self.leader.planned;
         let missing = || CommandError::NotFound(format!("network {id} not found"));
         let network = planned.network(id).ok_or_else(missing)?;
@@ -130,7 +119,7 @@ impl Manager {
             )));
         }
         let version = network.meta.version;
-        self.remove(now, request, ObjectId::Network(id), version)
+        self.remove(request, ObjectId::Network(id), version)
     }
 
     /// Checks that a service's networks exist.

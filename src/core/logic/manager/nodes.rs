@@ -1,11 +1,11 @@
 //! Adds, updates and removes nodes, and tracks their sessions and health.
 
-use super::command::CommandOutcome;
+use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
 use super::maintenance::ABANDONED_JOIN_TIMEOUT;
 use super::write::LOSS_OF_QUORUM;
 use super::{LeaderState, Leadership, Manager};
-use crate::base::id::{NodeId, RequestId};
+use crate::base::id::NodeId;
 use crate::base::time::{Now, Span, Time};
 use crate::logic::failure_detector::SESSION_TIMEOUT;
 use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
@@ -19,12 +19,7 @@ use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURC
 
 impl Manager {
     /// Adds a node that joined, or updates the address of an existing one.
-    pub(super) fn add_node(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        new: NewNode,
-    ) -> CommandOutcome {
+    pub(super) fn add_node(&mut self, request: Request, new: NewNode) -> CommandOutcome {
         let NewNode { id, description, role, address, manager } = new;
         let (condition, node) = match self.leader.planned.node(id) {
             // Preserve the existing spec.
@@ -43,15 +38,14 @@ impl Manager {
             }
         };
         let put = Change::Put(Object::Node(Box::new(node)));
-        self.write_request(now, request, vec![condition], vec![put])?;
+        self.write_request(request, vec![condition], vec![put])?;
         Ok(None)
     }
 
     /// Replaces a node's spec.
     pub(super) fn update_node(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         id: NodeId,
         version: u64,
         spec: NodeSpec,
@@ -65,7 +59,7 @@ impl Manager {
             if managers.count() <= 1 {
                 return Err(CommandError::Precondition(LAST_MANAGER.to_owned()));
             }
-            if !self.has_quorum_without(now, id) {
+            if !self.has_quorum_without(request.now, id) {
                 return Err(CommandError::Precondition(LOSS_OF_QUORUM.to_owned()));
             }
         }
@@ -89,15 +83,14 @@ impl Manager {
         node.spec = spec;
         let current = Precondition::Version(ObjectId::Node(id), version);
         let put = Change::Put(Object::Node(Box::new(node)));
-        self.write_request(now, request, vec![current], vec![put])?;
+        self.write_request(request, vec![current], vec![put])?;
         Ok(None)
     }
 
     /// Removes a node and revokes its certificate.
     pub(super) fn remove_node(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         id: NodeId,
         force: bool,
     ) -> CommandOutcome {
@@ -119,15 +112,15 @@ impl Manager {
         let current = Precondition::Version(ObjectId::Node(id), node.meta.version);
         let mut changes: Vec<Change> = self.revoke_certificate(id).into_iter().collect();
         changes.push(Change::Remove(ObjectId::Node(id)));
-        self.write_request(now, request, vec![current], changes)?;
+        self.write_request(request, vec![current], changes)?;
         // Orphan its tasks. If this write is lost, reconciling the services repeats it.
         let leader = &self.leader;
-        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
         orchestrator::orphan_all(&mut tx, id);
         let changes = tx.into_changes();
         // On a full disk, a non-urgent write would get the removal rejected along with it.
-        if !self.is_blocked(now) || changes.iter().all(Change::frees_space) {
-            self.write_internal(now, changes);
+        if !self.is_blocked(request.now) || changes.iter().all(Change::frees_space) {
+            self.write_internal(request.now, changes);
         }
         Ok(None)
     }

@@ -2,10 +2,9 @@
 //! immutable, and a service refers to a specific one.
 
 use super::Manager;
-use super::command::CommandOutcome;
+use super::command::{CommandOutcome, Request};
 use super::io::{CommandError, Payload};
-use crate::base::id::{ConfigId, RequestId, ResourceId, SecretId};
-use crate::base::time::Now;
+use crate::base::id::{ConfigId, ResourceId, SecretId};
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::payload::{Config, PayloadKind, Secret, check_name};
@@ -13,12 +12,7 @@ use crate::model::resource::{PAYLOAD_BYTES_MAX, Resource};
 use crate::model::service::{ContainerSpec, Labels};
 
 impl Manager {
-    pub(super) fn create_secret(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        new: Payload,
-    ) -> CommandOutcome {
+    pub(super) fn create_secret(&mut self, request: Request, new: Payload) -> CommandOutcome {
         check_payload(PayloadKind::Secret, &new)?;
         if self.leader.planned.secret_named(&new.name).is_some() {
             return Err(already_exists("secret", &new.name));
@@ -28,19 +22,13 @@ impl Manager {
         let secret =
             Secret { id, meta: Meta::default(), name, labels, data, templating, as_written };
         self.put(
-            now,
             request,
             Precondition::Absent(ObjectId::Secret(id)),
             Object::Secret(Box::new(secret)),
         )
     }
 
-    pub(super) fn create_config(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        new: Payload,
-    ) -> CommandOutcome {
+    pub(super) fn create_config(&mut self, request: Request, new: Payload) -> CommandOutcome {
         check_payload(PayloadKind::Config, &new)?;
         if self.leader.planned.config_named(&new.name).is_some() {
             return Err(already_exists("config", &new.name));
@@ -50,7 +38,6 @@ impl Manager {
         let config =
             Config { id, meta: Meta::default(), name, labels, data, templating, as_written };
         self.put(
-            now,
             request,
             Precondition::Absent(ObjectId::Config(id)),
             Object::Config(Box::new(config)),
@@ -59,8 +46,7 @@ impl Manager {
 
     pub(super) fn label_secret(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         id: SecretId,
         version: u64,
         labels: Labels,
@@ -69,13 +55,12 @@ impl Manager {
         let secret = Secret { labels, ..old.as_ref().clone() };
         let current = Precondition::Version(ObjectId::Secret(id), version);
         check_version(old.meta.version, version)?;
-        self.put(now, request, current, Object::Secret(Box::new(secret)))
+        self.put(request, current, Object::Secret(Box::new(secret)))
     }
 
     pub(super) fn label_config(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         id: ConfigId,
         version: u64,
         labels: Labels,
@@ -84,31 +69,21 @@ impl Manager {
         let config = Config { labels, ..old.as_ref().clone() };
         let current = Precondition::Version(ObjectId::Config(id), version);
         check_version(old.meta.version, version)?;
-        self.put(now, request, current, Object::Config(Box::new(config)))
+        self.put(request, current, Object::Config(Box::new(config)))
     }
 
-    pub(super) fn remove_secret(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        id: SecretId,
-    ) -> CommandOutcome {
+    pub(super) fn remove_secret(&mut self, request: Request, id: SecretId) -> CommandOutcome {
         let old = self.leader.planned.secret(id).ok_or_else(|| not_found("secret", &id))?;
         let users = self.leader.planned.services_using(ObjectId::Secret(id));
         check_unused("secret", &old.name, users.map(|it| it.spec.name.to_string()).collect())?;
-        self.remove(now, request, ObjectId::Secret(id), old.meta.version)
+        self.remove(request, ObjectId::Secret(id), old.meta.version)
     }
 
-    pub(super) fn remove_config(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        id: ConfigId,
-    ) -> CommandOutcome {
+    pub(super) fn remove_config(&mut self, request: Request, id: ConfigId) -> CommandOutcome {
         let old = self.leader.planned.config(id).ok_or_else(|| not_found("config", &id))?;
         let users = self.leader.planned.services_using(ObjectId::Config(id));
         check_unused("config", &old.name, users.map(|it| it.spec.name.to_string()).collect())?;
-        self.remove(now, request, ObjectId::Config(id), old.meta.version)
+        self.remove(request, ObjectId::Config(id), old.meta.version)
     }
 
     /// Checks that the cluster can deliver the container's secrets and configs.
@@ -135,8 +110,7 @@ impl Manager {
     /// Creates or replaces a resource. Without `version`, the last write wins.
     pub(super) fn set_resource(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         (kind, name): (String, String),
         version: Option<u64>,
         payload: Vec<u8>,
@@ -163,18 +137,13 @@ impl Manager {
             }
         };
         let put = Change::Put(Object::Resource(Box::new(resource)));
-        self.write_request(now, request, conditions, vec![put])?;
+        self.write_request(request, conditions, vec![put])?;
         Ok(None)
     }
 
-    pub(super) fn remove_resource(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        id: ResourceId,
-    ) -> CommandOutcome {
+    pub(super) fn remove_resource(&mut self, request: Request, id: ResourceId) -> CommandOutcome {
         let old = self.leader.planned.resource(id).ok_or_else(|| not_found("resource", &id))?;
-        self.remove(now, request, ObjectId::Resource(id), old.meta.version)
+        self.remove(request, ObjectId::Resource(id), old.meta.version)
     }
 }
 
@@ -214,7 +183,8 @@ fn check_unused(kind: &str, name: &str, users: Vec<String>) -> Result<(), Comman
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::time::{Time, Wall};
+    use crate::base::id::RequestId;
+    use crate::base::time::{Now, Time, Wall};
     use crate::logic::manager::io::{Command, Input, Output, Reply};
     use crate::logic::manager::tests::bootstrap;
     use crate::logic::raft::io::Recovered;

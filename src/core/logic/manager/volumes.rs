@@ -1,9 +1,9 @@
 //! Changes claims: releases, assigns and moves data, and follows what nodes report about their copies.
 
 use super::Manager;
-use super::command::CommandOutcome;
+use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
-use crate::base::id::{NodeId, RequestId};
+use crate::base::id::NodeId;
 use crate::base::time::Now;
 use crate::logic::orchestrator::{self, Transaction};
 use crate::model::volume::ClaimCommand;
@@ -11,55 +11,44 @@ use crate::model::volume_copy;
 use crate::model::volume_move::{LEVEL, MoveCommand};
 
 impl Manager {
-    pub(super) fn release_volume(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        name: &str,
-    ) -> CommandOutcome {
+    pub(super) fn release_volume(&mut self, request: Request, name: &str) -> CommandOutcome {
         let leader = &self.leader;
-        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now)
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now)
             .with_deferred(&leader.deferred_descriptions);
         orchestrator::release_volume(&mut tx, name, |node| leader.failover.is_down(node))
             .map_err(CommandError::Conflict)?;
         let changes = tx.into_changes();
-        self.write_request(now, request, Vec::new(), changes)?;
+        self.write_request(request, Vec::new(), changes)?;
         Ok(None)
     }
 
-    pub(super) fn move_volume(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        command: MoveCommand,
-    ) -> CommandOutcome {
+    pub(super) fn move_volume(&mut self, request: Request, command: MoveCommand) -> CommandOutcome {
         // An older leader would ignore the record, and restart tasks during the final copy.
         if self.log_level() < LEVEL {
             return Err(self.level_too_low(LEVEL));
         }
         let leader = &self.leader;
-        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
         orchestrator::execute_move_command(&mut tx, command)?;
         let changes = tx.into_changes();
-        self.write_request(now, request, Vec::new(), changes)?;
+        self.write_request(request, Vec::new(), changes)?;
         Ok(None)
     }
 
     pub(super) fn claim_data(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         command: &ClaimCommand,
     ) -> CommandOutcome {
         if self.log_level() < volume_copy::LEVEL {
             return Err(self.level_too_low(volume_copy::LEVEL));
         }
         let leader = &self.leader;
-        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
         orchestrator::execute_claim_command(&mut tx, command, |node| leader.failover.is_down(node))
             .map_err(CommandError::Conflict)?;
         let changes = tx.into_changes();
-        self.write_request(now, request, Vec::new(), changes)?;
+        self.write_request(request, Vec::new(), changes)?;
         self.leader.dirty.extend(self.leader.planned.services().map(|service| service.id));
         Ok(None)
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::Manager;
+use super::command::Request;
 use super::inflight::Proposal;
 use super::io::{CommandError, Reply};
 use crate::base::collections::BTreeSet;
@@ -37,21 +38,20 @@ impl Manager {
     /// Proposes a client's request. The reply is sent on commit.
     pub(super) fn write_request(
         &mut self,
-        now: Now,
-        request: RequestId,
+        request: Request,
         preconditions: Vec<Precondition>,
         changes: Vec<Change>,
     ) -> Result<(), CommandError> {
         if self.leader.in_flight.is_full() {
             return Err(busy_error());
         }
-        let entry = Entry { request, time: now.wall, preconditions, changes };
+        let entry = Entry { request: request.id, time: request.now.wall, preconditions, changes };
         if self.state_bytes.saturating_add(self.bytes_since_snapshot) > STATE_BYTES_MAX
             && !entry.frees_space()
         {
             return Err(CommandError::Busy(STATE_LIMIT_MESSAGE.to_owned()));
         }
-        self.propose(now, entry, vec![request])
+        self.propose(request.now, entry, vec![request.id])
     }
 
     /// Proposes the manager's own changes, split into entries as needed. Returns false if some were

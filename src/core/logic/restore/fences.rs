@@ -15,9 +15,8 @@ use crate::base::id::{NodeId, ResourceId};
 use crate::logic::store::Store;
 use crate::model::cluster::Fence;
 use crate::model::encoding::wire::{self, Kind};
-use crate::model::object::{Meta, Object};
+use crate::model::object::Object;
 use crate::model::resource::Resource;
-use crate::model::service::Labels;
 
 const RESOURCE_KIND: &str = "fences";
 const RESOURCE_NAME: &str = "cluster";
@@ -50,14 +49,9 @@ impl FenceRecord {
     /// The resource that holds the record. It gets `new_id` if the store has none yet.
     #[must_use]
     pub(crate) fn to_object(&self, store: &Store, new_id: ResourceId) -> Option<Object> {
-        Some(Object::Resource(Box::new(Resource {
-            id: store.resource_named(RESOURCE_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id),
-            meta: Meta::default(),
-            kind: RESOURCE_KIND.to_owned(),
-            name: RESOURCE_NAME.to_owned(),
-            labels: Labels::new(),
-            payload: wire::encode(Kind::FENCE_RECORD, VERSION, self, RECORD_BYTES_MAX).ok()?,
-        })))
+        let id = store.resource_named(RESOURCE_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id);
+        let payload = wire::encode(Kind::FENCE_RECORD, VERSION, self, RECORD_BYTES_MAX).ok()?;
+        Some(super::resource_object(id, RESOURCE_KIND, RESOURCE_NAME, payload))
     }
 }
 

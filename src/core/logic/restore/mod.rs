@@ -176,6 +176,12 @@ fn fail_move(store: &Store, resource: &Resource) -> Option<Vec<Object>> {
     Some(objects)
 }
 
+fn resource_object(id: ResourceId, kind: &str, name: &str, payload: Vec<u8>) -> Object {
+    let (kind, name) = (kind.to_owned(), name.to_owned());
+    let (meta, labels) = (Meta::default(), Labels::new());
+    Object::Resource(Box::new(Resource { id, meta, kind, name, labels, payload }))
+}
+
 /// The volume's resource, with `record` as its payload. It must exist, unless there is a `new_id`.
 fn volume_object(
     store: &Store,
@@ -183,14 +189,8 @@ fn volume_object(
     record: &VolumeRecord,
     new_id: Option<ResourceId>,
 ) -> Option<Object> {
-    Some(Object::Resource(Box::new(Resource {
-        id: store.resource_named(volume::RESOURCE_KIND, name).map(|it| it.id).or(new_id)?,
-        meta: Meta::default(),
-        kind: volume::RESOURCE_KIND.to_owned(),
-        name: name.to_owned(),
-        labels: Labels::new(),
-        payload: record.encode().ok()?,
-    })))
+    let id = store.resource_named(volume::RESOURCE_KIND, name).map(|it| it.id).or(new_id)?;
+    Some(resource_object(id, volume::RESOURCE_KIND, name, record.encode().ok()?))
 }
 
 /// Writes the objects as the store's next entry.
@@ -212,14 +212,8 @@ pub(crate) fn to_object(
     record: &RestoreRecord,
     new_id: ResourceId,
 ) -> Result<Object, WireError> {
-    Ok(Object::Resource(Box::new(Resource {
-        id: store.resource_named(RESOURCE_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id),
-        meta: Meta::default(),
-        kind: RESOURCE_KIND.to_owned(),
-        name: RESOURCE_NAME.to_owned(),
-        labels: Labels::new(),
-        payload: record.encode()?,
-    })))
+    let id = store.resource_named(RESOURCE_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id);
+    Ok(resource_object(id, RESOURCE_KIND, RESOURCE_NAME, record.encode()?))
 }
 
 /// Whether the leader must merge a node's tasks before it accepts a session. A node that has a

@@ -227,7 +227,7 @@ impl<'a> Overlay<'a> {
     }
 
     fn build_group(&self, task: &Task) -> Group {
-        let mut tree = DecisionTree::new();
+        let mut tree = DecisionTree::default();
         let spread = &task.spec.placement.spread;
         for id in self.nodes.infos().keys() {
             if let Some(info) = self.info(*id) {

@@ -28,7 +28,7 @@ pub(super) struct Rank {
 /// At each level the next task goes to the branch with the fewest tasks of the service; ties go to
 /// the branch with the best node. Placing tasks one by one spreads them as evenly as swarmkit's
 /// batch placement. Tasks on nodes that accept no more count too.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct DecisionTree {
     root: Branch,
     /// Each node's path of child indexes, and its rank while it is schedulable.
@@ -78,10 +78,6 @@ impl Branch {
 }
 
 impl DecisionTree {
-    pub(super) fn new() -> Self {
-        Self { root: Branch::default(), positions: BTreeMap::new() }
-    }
-
     /// Adds a node with its count of the service's tasks, and its rank if it is schedulable.
     pub(super) fn insert(
         &mut self,

@@ -43,11 +43,7 @@ pub struct Context<'a> {
     pub new_key: &'a dyn Fn() -> Result<[u8; 32], String>,
 }
 
-impl std::fmt::Debug for Context<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Context").finish_non_exhaustive()
-    }
-}
+impl_debug!(Context<'_> { .. });
 
 /// An effect for the caller to perform.
 #[derive(Debug)]

@@ -48,9 +48,7 @@ impl Coordinator {
             }
             Input::Reply(Ticket::Proposal(id, phase), result) => {
                 // A refusal needs no handling: the next step follows from the store.
-                if let Err(error) = result {
-                    log::info!("cannot change the phase of a volume move: {error}");
-                }
+                log_err!(info, result, "cannot change the phase of a volume move");
                 if let Some(state) = self.find(id).filter(|it| it.record.phase == phase) {
                     state.is_proposing = false;
                 }

@@ -141,8 +141,4 @@ pub struct TaskFile {
     pub data: Arc<[u8]>,
 }
 
-impl fmt::Debug for TaskFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TaskFile").field("path", &self.path).finish_non_exhaustive()
-    }
-}
+impl_debug!(TaskFile { path, .. });

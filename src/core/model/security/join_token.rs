@@ -29,12 +29,8 @@ pub struct RootDigest(pub [u8; 32]);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct JoinSecret(pub u128);
 
-impl fmt::Debug for JoinSecret {
-    /// Omits the secret, to keep it out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JoinSecret")
-    }
-}
+// Omits the secret, to keep it out of logs.
+impl_debug!(JoinSecret);
 
 /// A join token. Only `Display` reveals the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -42,12 +42,8 @@ pub struct UnlockKey(pub [u8; 32]);
 #[error("invalid key provided")]
 pub struct BadUnlockKey;
 
-impl fmt::Debug for UnlockKey {
-    /// Omits the key, to keep it out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("UnlockKey")
-    }
-}
+// Omits the key, to keep it out of logs.
+impl_debug!(UnlockKey);
 
 impl fmt::Display for UnlockKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -12,7 +12,7 @@ impl ActionRunner {
     pub(super) fn adopt_image_volumes(&self, task: &Task, image: &str) {
         for mount in self.image_mounts(task, image) {
             if let Err(err) = self.runtime.adopt_volume(task.id, &mount) {
-                log::error!("task {} may lose {}: {}", task.id, mount.target, err.full_text());
+                log_chain!(error, err, "task {} may lose {}", task.id, mount.target);
             }
         }
     }

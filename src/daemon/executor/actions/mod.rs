@@ -8,13 +8,14 @@ mod image_volumes;
 mod recovery;
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::{Scope, ScopedJoinHandle};
 
 pub(crate) use self::recovery::RecoveredTasks;
 use crate::base::error_chain;
 use crate::base::id::TaskId;
+use crate::base::sync::Mutex;
 use crate::base::time::Time;
 use crate::daemon::executor::health;
 use crate::daemon::executor::host_settings::HostSettings;
@@ -196,17 +197,14 @@ impl ActionRunner {
     /// Persists a newer leader's fence. If this fails, the node may accept an older leader after a
     /// daemon restart.
     pub(crate) fn persist_fence(&self, fence: Fence) {
-        let mut persisted_fence = match self.persisted_fence.lock() {
-            Ok(persisted_fence) => persisted_fence,
-            Err(poisoned) => poisoned.into_inner(),
-        };
+        let mut persisted_fence = self.persisted_fence.lock();
         if fence <= *persisted_fence || self.closed.load(Ordering::SeqCst) {
             return;
         }
         match records::write_fence(&self.data, fence) {
             Ok(()) => *persisted_fence = fence,
             Err(err) => {
-                log::warn!("cannot persist the fencing token: {}", error_chain::format(&err))
+                log_chain!(warn, err, "cannot persist the fencing token")
             }
         }
     }
@@ -215,7 +213,7 @@ impl ActionRunner {
     pub(crate) fn renew_lease(&self, until: Option<Time>) {
         let until = until.map(|until| self.clock.since_boot(until));
         if let Err(err) = self.runtime.renew_lease(until) {
-            log::error!("tasks with on-disconnect=stop will stop: {}", error_chain::format(&err));
+            log_chain!(error, err, "tasks with on-disconnect=stop will stop");
         }
     }
 
@@ -251,10 +249,8 @@ impl ActionRunner {
                 })
             };
             let network_error = |err: NetError| {
-                StepError::host(format!(
-                    "cannot set up the network of task {task}: {}",
-                    error_chain::format(&err)
-                ))
+                let context = format!("cannot set up the network of task {task}");
+                StepError::host(error_chain::with_context(&context, &err))
             };
             let linked = spawn_net_step(|net, task| net.setup_task(task).map(drop))?;
             let inputs = self.inputs(task, prepare, &image)?;
@@ -299,7 +295,7 @@ impl ActionRunner {
         if let Ok(reference) = Reference::parse(name)
             && let Err(err) = self.images.tag_pulled(&reference, image.id)
         {
-            log::warn!("cannot tag image {name}: {}", error_chain::format(&err));
+            log_chain!(warn, err, "cannot tag image {name}");
         }
     }
 
@@ -325,11 +321,7 @@ impl ActionRunner {
         if let Err(err) =
             self.net.redirect_dns(net, servers.into_iter().find(Ipv4Addr::is_loopback))
         {
-            log::warn!(
-                "task {} has no resolver on 127.0.0.11: {}",
-                net.task,
-                error_chain::format(&err)
-            );
+            log_chain!(warn, err, "task {} has no resolver on 127.0.0.11", net.task);
         }
     }
 
@@ -402,10 +394,8 @@ impl ActionRunner {
 
     fn remove_net(&self, task: TaskId) -> Result<(), StepError> {
         self.net.remove_task(task).map_err(|err| {
-            StepError::host(format!(
-                "cannot remove the network of task {task}: {}",
-                error_chain::format(&err)
-            ))
+            let context = format!("cannot remove the network of task {task}");
+            StepError::host(error_chain::with_context(&context, &err))
         })
     }
 

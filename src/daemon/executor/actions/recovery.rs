@@ -107,7 +107,7 @@ impl ActionRunner {
     ) -> Vec<RecoveredTask> {
         let mut states = self.container_states().unwrap_or_else(|err| {
             // Preparing the task again will find its running container.
-            log::error!("cannot read the state of the containers: {}", err.full_text());
+            log_chain!(error, err, "cannot read the state of the containers");
             BTreeMap::new()
         });
         let assigned = assignments.tasks.iter().filter(|task| unrecorded.contains(&task.id));
@@ -182,9 +182,7 @@ impl ActionRunner {
                     record.write(&self.data).map_err(|err| error_chain::format(&err))
                 },
             );
-        if let Err(reason) = written {
-            log::warn!("cannot write the record of task {}: {reason}", task.id);
-        }
+        log_err!(warn, written, "cannot write the record of task {}", task.id);
         let check = self.recover_health_check(&task, image, &container);
         RecoveredTask { task, networks, chain_index: None, container, rebooted: !running, check }
     }
@@ -194,7 +192,7 @@ impl ActionRunner {
         if matches!(container, RecoveredContainer::Running { .. })
             && let Err(err) = self.runtime.record_grace(task.id, task.spec.container.stop_grace)
         {
-            log::warn!("task {}: {}", task.id, err.full_text());
+            log_chain!(warn, err, "task {}", task.id);
         }
     }
 
@@ -208,11 +206,7 @@ impl ActionRunner {
         if matches!(container, RecoveredContainer::Running { .. })
             && let Err(err) = self.runtime.kill_health_checks(task.id)
         {
-            log::warn!(
-                "cannot kill a health check of task {}: {}",
-                task.id,
-                error_chain::format(&err)
-            );
+            log_chain!(warn, err, "cannot kill a health check of task {}", task.id);
         }
         health::resolve_check(task, self.images.resolve_for_task(image).ok().as_ref())
     }

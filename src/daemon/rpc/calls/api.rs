@@ -12,7 +12,6 @@ use smol::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::dial;
 use super::relay::{Incoming, Outgoing, relay};
-use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::rpc::{RpcClient, Shared};
 use crate::host::peers::{AuthorizedCall, Connection, ConnectionError};
@@ -34,7 +33,7 @@ impl RpcClient {
             if let (Ok(()), Some((connection, ours))) = (result.try_send(socket), stream)
                 && let Err(err) = copy(connection, ours).await
             {
-                log::debug!("API request to node {node}: {}", error_chain::format(&err));
+                log_chain!(debug, err, "API request to node {node}");
             }
         });
         connected.recv().await.unwrap_or_else(|_| Err("this daemon is busy or stopping".to_owned()))

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
 use smol::future::or;
@@ -15,6 +15,7 @@ use super::relay::{Incoming, Outgoing, relay};
 use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::base::time::{Span, Time};
 use crate::daemon::rpc::{RpcClient, Shared};
 use crate::host::peers::{AuthorizedCall, ConnectionError};
@@ -38,7 +39,7 @@ pub(crate) struct Offers(Mutex<BTreeMap<(NodeId, Digest), Time>>);
 
 impl Offers {
     pub(super) fn add(&self, now: Time, reader: NodeId, image: Digest) {
-        let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.0.lock();
         offers.retain(|_, used| now < *used + OFFER_LIFETIME);
         if offers.len() >= OFFERS_MAX
             && let Some(oldest) = offers.iter().min_by_key(|(_, used)| **used).map(|(key, _)| *key)
@@ -50,7 +51,7 @@ impl Offers {
 
     /// Renews an offer. Returns false if there is none.
     fn renew(&self, now: Time, reader: NodeId, image: Digest) -> bool {
-        let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.0.lock();
         let used = offers.get_mut(&(reader, image)).filter(|used| now < **used + OFFER_LIFETIME);
         used.map(|used| *used = now).is_some()
     }

@@ -18,7 +18,7 @@ const DIRECT_HEAD_START: Duration = Duration::from_millis(300);
 
 /// Connects to the leader, or to any manager if no leader is known.
 pub(super) async fn dial_manager(shared: &Shared, call: Call) -> Result<Connection, String> {
-    let directory = shared.directory().clone();
+    let directory = shared.directory.lock().clone();
     let any = directory.managers.first_key_value();
     let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
     let manager = directory.last_leader().or(any).ok_or("this node knows no manager")?;
@@ -58,7 +58,7 @@ pub(super) async fn dial_at(
         return Box::pin(dial_direct(shared, node, address, call)).await;
     };
     // This node and the leader are known to be up, while a dead relay would cost a timeout.
-    let leader = shared.directory().last_leader().map(|it| it.node);
+    let leader = shared.directory.lock().last_leader().map(|it| it.node);
     relays.sort_by_key(|(relay, _)| (*relay != shared.node, Some(*relay) != leader));
     let Some(direct) = direct else {
         return Box::pin(dial_relayed(shared, node, &relays, call)).await;

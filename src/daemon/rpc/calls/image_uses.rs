@@ -29,7 +29,7 @@ impl RpcClient {
     pub(crate) fn query_image_uses(&self, images: Vec<ImageNames>) -> Result<ImageUses, String> {
         let (reply_tx, response) = sync_channel(1);
         self.spawn(async move |shared: Arc<Shared>| {
-            let is_manager = shared.directory().is_manager;
+            let is_manager = shared.directory.lock().is_manager;
             let uses = if is_manager {
                 evaluate(&shared, shared.node, &images).await
             } else {

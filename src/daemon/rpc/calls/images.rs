@@ -49,9 +49,7 @@ impl RpcClient {
         }
         drop(reply);
         let next = || replies.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
-        let mut stale = BTreeMap::new();
-        stale.extend(std::iter::from_fn(next));
-        stale
+        std::iter::from_fn(next).collect()
     }
 }
 

@@ -151,9 +151,7 @@ impl RpcClient {
         let (reply, survey) = sync_channel(1);
         self.spawn(async move |shared: Arc<Shared>| {
             let survey = send_to_all(&shared, nodes.into_iter(), &ImageCommand::List(None)).await;
-            if reply.try_send(survey).is_err() {
-                log::debug!("a survey of images is no longer needed");
-            }
+            log_unsent!(debug, reply.try_send(survey), "a survey of images is no longer needed");
         });
         survey.recv().unwrap_or_default()
     }

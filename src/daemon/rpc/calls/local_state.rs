@@ -6,11 +6,12 @@
 //! An outbound-only worker opens the connection itself after its session was refused. The exchange
 //! is the same.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::daemon::rpc::directory::SessionLeader;
 use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
 use crate::host::peers::{
@@ -28,17 +29,13 @@ pub(crate) type AwaitedStates = Mutex<BTreeMap<NodeId, (Box<ReturningNode>, u64)
 /// Maximum size of [`AwaitedStates`]. A further worker evicts one, which retries.
 const AWAITED_MAX: usize = 256;
 
-fn awaited(shared: &Shared) -> MutexGuard<'_, BTreeMap<NodeId, (Box<ReturningNode>, u64)>> {
-    shared.awaited_states.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl RpcClient {
     /// Reads a node's state. The result arrives as [`RpcEvent::NodeReturned`]. After a failure, the
     /// node's next request for a session starts another attempt.
     pub(crate) fn fetch_local_state(&self, mut node: Box<ReturningNode>, epoch: u64) {
         if node.description.outbound_only.is_some() {
             self.spawn(async move |shared: Arc<Shared>| {
-                let mut awaited = awaited(&shared);
+                let mut awaited = shared.awaited_states.lock();
                 if awaited.len() >= AWAITED_MAX {
                     awaited.pop_first();
                 }
@@ -99,7 +96,7 @@ pub(super) async fn accept_offer(
     accepted: AuthorizedCall,
     caller: NodeId,
 ) -> Result<(), ConnectionError> {
-    let Some((mut node, epoch)) = awaited(shared).remove(&caller) else {
+    let Some((mut node, epoch)) = shared.awaited_states.lock().remove(&caller) else {
         accepted.refuse(Refusal::Other("it does not need this node's tasks".to_owned())).await;
         return Ok(());
     };

@@ -36,7 +36,7 @@ pub(super) async fn serve(
     accepted: AuthorizedCall,
     node: NodeId,
 ) -> Result<(), ConnectionError> {
-    let is_leader = shared.directory().is_leader;
+    let is_leader = shared.directory.lock().is_leader;
     let Some(_permit) = shared.images.requests_served.try_acquire().filter(|_| is_leader) else {
         let busy = Refusal::Busy("too many nodes are fetching images".to_owned());
         accepted.refuse(if is_leader { busy } else { shared.not_leader() }).await;
@@ -92,7 +92,7 @@ async fn ask(
     responses: &Sender<ImageResponse>,
 ) -> Result<(), String> {
     let mut respond = async |response| responses.send(response).await.is_ok();
-    if shared.directory().is_leader {
+    if shared.directory.lock().is_leader {
         let turn = tracker::handle(shared, shared.node, request, &mut respond).await;
         let Some(mut turn) = turn else { return Ok(()) };
         loop {
@@ -132,7 +132,7 @@ async fn ask(
 
 /// Returns `None` if the leader runs an older release.
 async fn dial_leader(shared: &Shared) -> Result<Option<Connection>, String> {
-    let leader = shared.directory().last_leader();
+    let leader = shared.directory.lock().last_leader();
     match managers::dial(shared, &leader.ok_or("no leader is known")?, Call::Locate).await {
         Ok(dialled) => Ok(Some(dialled.connection)),
         Err(managers::CallError::Dial(DialError::Refused {

@@ -42,7 +42,7 @@ pub(super) async fn serve(
     caller: NodeId,
     tasks: &Tasks,
 ) -> Result<(), ConnectionError> {
-    let is_manager = shared.directory().is_known(caller);
+    let is_manager = shared.directory.lock().is_known(caller);
     match accepted.call {
         Call::Volumes => volumes::serve(&shared, accepted, caller).await,
         Call::Locate => Box::pin(locate::serve(&shared, accepted, caller)).await,

@@ -35,7 +35,7 @@ const DELAY_MAX: Duration = Duration::from_secs(600);
 /// a moment of packet loss, and notice that a port has been opened. Never returns.
 pub(crate) async fn monitor<T>(shared: &Shared, leader: SessionLeader, mut has_result: bool) -> T {
     let mut delay = DELAY_MIN;
-    while !has_result || shared.directory().outbound_only.is_some() {
+    while !has_result || shared.directory.lock().outbound_only.is_some() {
         Timer::after(delay).await;
         delay = (delay * DELAY_FACTOR).min(DELAY_MAX);
         let has_changed = probe(shared, leader).await;
@@ -50,9 +50,9 @@ pub(crate) async fn monitor<T>(shared: &Shared, leader: SessionLeader, mut has_r
 /// Updates the LAN address of an outbound-only worker, which DHCP may have changed. Returns whether
 /// the worker is outbound-only.
 pub(crate) fn refresh_lan_address(shared: &Shared, leader: SessionLeader) -> bool {
-    let Some(known) = shared.directory().outbound_only else { return false };
+    let Some(known) = shared.directory.lock().outbound_only else { return false };
     let current = lan_address(shared, leader).unwrap_or(known);
-    shared.directory().outbound_only = Some(current);
+    shared.directory.lock().outbound_only = Some(current);
     true
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn probe(shared: &Shared, leader: SessionLeader) -> Option<bool
             return None;
         }
     };
-    let before = std::mem::replace(&mut shared.directory().outbound_only, outbound_only);
+    let before = std::mem::replace(&mut shared.directory.lock().outbound_only, outbound_only);
     match (before, outbound_only) {
         (None, Some(_)) => {
             log::info!("the leader cannot connect to this node; the managers relay its traffic");
@@ -86,7 +86,7 @@ pub(crate) async fn probe(shared: &Shared, leader: SessionLeader) -> Option<bool
 
 /// Returns this node's RPC address on its LAN if the leader cannot connect to it.
 async fn request(shared: &Shared, leader: SessionLeader) -> Result<Option<SocketAddr>, String> {
-    let advertise = shared.directory().advertise.clone();
+    let advertise = shared.directory.lock().advertise.clone();
     let dial =
         shared.endpoint.dial(leader.address, ExpectedPeer::Node(leader.node), Call::Reachability);
     let dialled = Box::pin(dial).await;
@@ -107,7 +107,7 @@ pub(super) async fn serve(
     accepted: AuthorizedCall,
     caller: NodeId,
 ) -> Result<(), ConnectionError> {
-    if !shared.directory().is_manager {
+    if !shared.directory.lock().is_manager {
         // This is also the response that proves to a manager that it has reached the worker.
         accepted.refuse(Refusal::Other("this node is not a manager".to_owned())).await;
         return Ok(());

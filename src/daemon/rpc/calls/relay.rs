@@ -11,7 +11,6 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
-use async_io::Timer;
 use smol::future::or;
 
 use super::window::Window;
@@ -58,9 +57,7 @@ impl Credit {
 
     fn grant(&self) {
         self.window.borrow_mut().acknowledge(Instant::now());
-        if self.wakeup.0.try_send(()).is_err() {
-            log::trace!("the sender is already notified");
-        }
+        log_unsent!(trace, self.wakeup.0.try_send(()), "the sender is already notified");
     }
 
     async fn take(&self) {
@@ -200,9 +197,7 @@ const fn is_data(message: &ExecMessage) -> bool {
 /// Queues outgoing messages until there are no more or the user disconnects.
 async fn queue_outgoing(sources: &Outgoing, credit: &Credit, send_tx: &Sender<ExecMessage>) {
     let queue = async |message| {
-        if send_tx.send(message).await.is_err() {
-            log::trace!("the relay connection is closed");
-        }
+        log_unsent!(trace, send_tx.send(message).await, "the relay connection is closed");
     };
     let control_messages = async {
         let Some(control_messages) = &sources.control_messages else {
@@ -234,11 +229,8 @@ async fn send_loop(
     messages: &Receiver<ExecMessage>,
 ) -> Result<(), ConnectionError> {
     loop {
-        let keepalive = async {
-            Timer::after(KEEPALIVE_INTERVAL).await;
-            Ok(ExecMessage::Keepalive)
-        };
-        match or(messages.recv(), keepalive).await {
+        let next = with_timeout(KEEPALIVE_INTERVAL, messages.recv()).await;
+        match next.unwrap_or(Ok(ExecMessage::Keepalive)) {
             Ok(message) => sender.send(&Message::Exec(message)).await?,
             Err(async_channel::RecvError) => return Ok(()),
         }

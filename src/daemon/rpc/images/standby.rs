@@ -3,8 +3,8 @@
 //! It runs after changes of the store or of a node's state, and has a timer only while a copy is
 //! missing. Volume moves use the same request to send an image ahead of its task.
 
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_channel::{Receiver, Sender};
@@ -13,6 +13,7 @@ use smol::future::or;
 
 use super::read_view;
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::base::time::{Span, Time};
 use crate::daemon::rpc::calls::inventory;
 use crate::daemon::rpc::{RpcClient, Shared};
@@ -56,7 +57,7 @@ struct Order<'a> {
 
 impl Drop for Order<'_> {
     fn drop(&mut self) {
-        let mut ordered = self.standby.ordered();
+        let mut ordered = self.standby.ordered.lock();
         if let Some(index) = ordered.iter().position(|it| *it == self.entry) {
             ordered.swap_remove(index);
         }
@@ -77,17 +78,13 @@ impl Standby {
 
     /// Whether the leader has requested a prefetch of this image, which lets the node read it.
     pub(super) fn is_ordered(&self, node: NodeId, name: &str) -> bool {
-        self.ordered().iter().any(|it| it.0 == node && it.1 == name)
+        self.ordered.lock().iter().any(|it| it.0 == node && it.1 == name)
     }
 
     fn order(&self, node: NodeId, image: &str) -> Order<'_> {
         let entry = (node, image.to_owned());
-        self.ordered().push(entry.clone());
+        self.ordered.lock().push(entry.clone());
         Order { standby: self, entry }
-    }
-
-    fn ordered(&self) -> MutexGuard<'_, Vec<(NodeId, String)>> {
-        self.ordered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -139,7 +136,7 @@ pub(in crate::daemon::rpc) async fn maintain(shared: Arc<Shared>) {
         };
         Timer::after(SETTLE_DELAY).await;
         while changes.try_recv().is_ok() {}
-        if !shared.directory().is_leader {
+        if !shared.directory.lock().is_leader {
             (checked, retry) = (None, None);
             continue;
         }

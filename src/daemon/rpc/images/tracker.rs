@@ -3,7 +3,7 @@
 //!
 //! The state of an image exists only while a node waits for it or fetches it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_io::Timer;
@@ -11,6 +11,7 @@ use async_io::Timer;
 use super::{read_view, submit};
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::base::time::{Span, Time};
 use crate::daemon::rpc::Shared;
 use crate::daemon::rpc::calls::{address_of, inventory};
@@ -54,12 +55,6 @@ struct State {
     surveyed: Option<Time>,
 }
 
-impl Tracked {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// A node's turn to fetch. Dropping it admits the next node.
 #[derive(Debug)]
 pub(in crate::daemon::rpc) struct Turn {
@@ -72,14 +67,14 @@ impl Turn {
     /// Records the node's progress counter.
     pub(in crate::daemon::rpc) fn report(&mut self, now: Time, progress: u32) {
         if self.progress.replace(progress).is_some_and(|before| before != progress) {
-            self.tracked.lock().turns.progress(now, self.number);
+            self.tracked.state.lock().turns.progress(now, self.number);
         }
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut state = self.tracked.lock();
+        let mut state = self.tracked.state.lock();
         state.turns.end(self.number);
         state.surveyed = None;
     }
@@ -154,7 +149,7 @@ async fn admit(
     let (node, _) = node.ok_or("this node is not in the cluster")?;
     let since = shared.clock.mono();
     let tracked = shared.images.tracker.track(digest);
-    tracked.lock().surveyed.take_if(|at| *at + SURVEY_LIFETIME < since);
+    tracked.state.lock().surveyed.take_if(|at| *at + SURVEY_LIFETIME < since);
     let (mut waiter, mut next_response) = (Waiter { node, saw_progress: since, since }, since);
     loop {
         let survey = current_survey(shared, &view, &tracked, digest).await;
@@ -162,7 +157,7 @@ async fn admit(
         tags::retain_readable(&view, &mut copies, name, digest);
         let now = shared.clock.mono();
         let admitted = {
-            let mut state = tracked.lock();
+            let mut state = tracked.state.lock();
             // A turn that ended during the survey may have added a copy that the survey lacks.
             state.surveyed.map(|_| state.turns.admit(now, &mut waiter, &copies))
         };
@@ -188,7 +183,7 @@ async fn admit(
 
 impl Tracker {
     fn track(&self, digest: Digest) -> Arc<Tracked> {
-        let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut images = self.images.lock();
         images.retain(|_, tracked| tracked.strong_count() > 0);
         let tracked = images.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
         images.insert(digest, Arc::downgrade(&tracked));
@@ -204,13 +199,13 @@ async fn current_survey(
     digest: Digest,
 ) -> Arc<Survey> {
     let _surveying = tracked.surveying.lock().await;
-    if tracked.lock().surveyed.is_none() {
-        tracked.lock().surveyed = Some(shared.clock.mono());
+    if tracked.state.lock().surveyed.is_none() {
+        tracked.state.lock().surveyed = Some(shared.clock.mono());
         let command = ImageCommand::List(Some(digest));
         let survey = inventory::send_to_all(shared, inventory::live_nodes(view), &command).await;
-        tracked.lock().survey = Arc::new(survey);
+        tracked.state.lock().survey = Arc::new(survey);
     }
-    Arc::clone(&tracked.lock().survey)
+    Arc::clone(&tracked.state.lock().survey)
 }
 
 /// Has `holders` offer the image to the reader. Returns those that did.

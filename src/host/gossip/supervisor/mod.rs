@@ -224,7 +224,7 @@ impl ChitchatRun {
             match (&mut exited).or(config_changed).or(changed).or(rounds).await {
                 WakeReason::Exited(reason) => return RunExit::Failed(reason),
                 WakeReason::ConfigChanged => {
-                    self.transport.link().rotate(self.shared.keys());
+                    self.transport.link.lock().rotate(self.shared.keys());
                     self.set_values().await;
                     self.contact_beacon_sources();
                     self.publish_members().await;
@@ -281,9 +281,7 @@ impl ChitchatRun {
     fn contact_beacon_sources(&self) {
         for source in self.shared.take_uncontacted_beacons() {
             let address = SocketAddr::new(source, self.local_id.gossip_advertise_addr.port());
-            if let Err(error) = self.handle.gossip(address) {
-                log::debug!("cannot contact the source of a beacon: {error}");
-            }
+            log_err!(debug, self.handle.gossip(address), "cannot contact the source of a beacon");
         }
     }
 
@@ -299,9 +297,7 @@ impl ChitchatRun {
         });
         self.seed_index = self.seed_index.wrapping_add(1);
         let Some(seed_index) = self.seed_index.checked_rem(addresses.len()) else { return };
-        if let Err(error) = self.handle.gossip(addresses[seed_index]) {
-            log::debug!("cannot contact a gossip seed: {error}");
-        }
+        log_err!(debug, self.handle.gossip(addresses[seed_index]), "cannot contact a gossip seed");
     }
 }
 

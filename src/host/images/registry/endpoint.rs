@@ -3,7 +3,7 @@
 //! **Invariant:** the user's credentials go only to the registry's own origin and to the token
 //! service that this origin names. Any other host that sends a challenge gets an anonymous token.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::thread;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use super::mirror::Mirror;
 use super::response::{Failure, Reply, header, read_body};
 use super::tls::{TlsConnector, is_client_rejected};
 use crate::base::collections::BTreeMap;
+use crate::base::sync::Mutex;
 use crate::host::images::auth::{self, Challenge, Credentials, parse_challenge, percent_encode};
 use crate::host::images::error::{ImageError, Result};
 use crate::host::images::manifest;
@@ -193,7 +194,7 @@ impl<'a> Endpoint<'a> {
         }
         let origin = origin(&parse(&api_url)?);
         if let Some(Credentials::RegistryToken(token)) = self.credentials {
-            self.authorizations().insert(origin.clone(), format!("Bearer {token}"));
+            self.authorizations.lock().insert(origin.clone(), format!("Bearer {token}"));
         }
         Ok(self.client.get_or_init(|| Client { agents, api_url, origin }))
     }
@@ -203,7 +204,7 @@ impl<'a> Endpoint<'a> {
     fn attempt(&self, client: &Client<'_>, request: &Request<'_>) -> Attempt<Response<Body>> {
         let mut logins = Vec::new();
         loop {
-            let sent = self.authorizations().clone();
+            let sent = self.authorizations.lock().clone();
             let reply = follow_redirects(&client.agents, request, &sent)?;
             let origin = origin(&reply.uri);
             let is_own = origin == client.origin;
@@ -235,7 +236,7 @@ impl<'a> Endpoint<'a> {
         let challenge = headers.iter().find_map(|value| parse_challenge(value.to_str().ok()?));
         let origin = origin(&reply.uri);
         let credentials = self.credentials.filter(|_| origin == client.origin);
-        let mut authorizations = self.authorizations();
+        let mut authorizations = self.authorizations.lock();
         if authorizations.get(&origin) != rejected {
             return Ok(true); // Another thread of this session has just logged in.
         }
@@ -314,10 +315,6 @@ impl<'a> Endpoint<'a> {
         let detail = reply.into_message().map(|it| format!(": {it}")).unwrap_or_default();
         let repository = self.familiar_name.clone();
         ImageError::Forbidden { repository, host, status, detail }
-    }
-
-    fn authorizations(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.authorizations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

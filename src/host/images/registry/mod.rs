@@ -20,7 +20,6 @@ mod tls;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use log::warn;
@@ -40,6 +39,7 @@ use super::manifest;
 use super::store::Inner;
 use super::throughput::ThroughputLimits;
 use crate::base::error_chain;
+use crate::base::sync::Mutex;
 use crate::model::host_error::ErrorKind;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
@@ -164,7 +164,7 @@ impl<'a> Session<'a> {
                 }
                 other => other,
             };
-            let mirrors = self.mirror_errors.lock().unwrap_or_else(PoisonError::into_inner);
+            let mirrors = self.mirror_errors.lock();
             if mirrors.is_empty() {
                 return error;
             }
@@ -239,7 +239,7 @@ impl<'a> Session<'a> {
         if self.current.fetch_max(index + 1, Ordering::Relaxed) == index {
             let text = format!("mirror {} failed: {}", mirror.host(), error_chain::format(error));
             warn!("{}: {text}", self.familiar_name);
-            self.mirror_errors.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+            self.mirror_errors.lock().push(text);
         }
         true
     }

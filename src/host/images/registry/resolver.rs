@@ -1,7 +1,6 @@
 //! Adds `.local` names to ureq's resolver.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ureq::Error;
@@ -11,6 +10,7 @@ use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver
 use ureq::unversioned::transport::NextTimeout;
 
 use super::agent::port;
+use crate::base::sync::Mutex;
 use crate::host::mdns;
 
 /// How long a result is reused, since ureq resolves the name for each request. This is the TTL of
@@ -34,7 +34,7 @@ impl Resolver for MdnsResolver {
         let Some(host) = uri.host().filter(|host| mdns::is_local_name(host)) else {
             return DefaultResolver::default().resolve(uri, config, timeout);
         };
-        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.cache.lock();
         let cached =
             cache().clone().filter(|(name, _, at)| name == host && at.elapsed() < CACHE_TTL);
         let found = match cached {

@@ -107,11 +107,7 @@ struct TlsTransport {
     directory: PathBuf,
 }
 
-impl std::fmt::Debug for TlsTransport {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("TlsTransport")
-    }
-}
+impl_debug!(TlsTransport);
 
 impl Transport for TlsTransport {
     fn buffers(&mut self) -> &mut dyn Buffers {

@@ -19,8 +19,7 @@ mod tests;
 
 use std::os::fd::AsFd as _;
 
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::inotify::Inotify;
 
 pub use self::active::active_firewall;
@@ -29,6 +28,7 @@ use self::legacy::Iptables;
 use super::{Net, NetError, Result, TableState};
 use crate::base::error_chain;
 use crate::host::netlink::NftEvents;
+use crate::host::os::poll;
 
 /// An iptables-legacy change that failed. The daemon does not repeat it, because each attempt
 /// causes an inotify event and so another attempt.
@@ -61,10 +61,8 @@ impl RuleEvents {
                 .flatten()
                 .map(|it| PollFd::new(it, PollFlags::POLLIN))
                 .collect();
-            match poll(&mut sources, PollTimeout::NONE) {
-                Ok(_) | Err(Errno::EINTR) => {}
-                Err(errno) => return Err(NetError::Watch(errno.into())),
-            }
+            poll::wait(&mut sources, PollTimeout::NONE)
+                .map_err(|errno| NetError::Watch(errno.into()))?;
             let lock_released = self.legacy.as_ref().is_some_and(|it| it.read_events().is_ok());
             if self.nft.take_changes(own_table).map_err(NetError::Host)?
                 || (lock_released && legacy::is_in_use())

@@ -7,7 +7,6 @@
 //! calls.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -17,6 +16,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::base::collections::BTreeMap;
+use crate::base::sync::Mutex;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
 use crate::host::runtime::overlay::create_dir;
@@ -53,7 +53,7 @@ impl Runtime {
     /// runc.
     pub(super) fn seccomp_filter(&self, profile: &Value) -> Result<Vec<u64>, RuntimeError> {
         let key = profile.to_string();
-        let mut cache = self.seccomp_filters.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.seccomp_filters.0.lock();
         cache.retain(|_, entry| entry.result.is_ok() || entry.created.elapsed() < RETRY_AFTER);
         if cache.len() >= PROFILES_MAX && !cache.contains_key(&key) {
             cache.clear();
@@ -105,7 +105,7 @@ impl Runtime {
         if bundle.exists()
             && let Err(err) = remove(&bundle)
         {
-            log::warn!("cannot remove the container {SCRATCH:?}: {}", err.full_text());
+            log_chain!(warn, err, "cannot remove the container {SCRATCH:?}");
         }
     }
 

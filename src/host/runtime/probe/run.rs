@@ -13,11 +13,12 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::socket::{MsgFlags, recv};
 
 use crate::base::probe_protocol::STARTED;
 use crate::host::os::child;
+use crate::host::os::poll;
 use crate::host::os::process;
 
 /// Polling interval for the pid file, and for runc's exit on kernels without pidfd (before 5.3).
@@ -132,10 +133,7 @@ fn supervise<T>(
         let pipes = [&out.pipe, &err.pipe].into_iter().flatten().map(AsFd::as_fd);
         let all = pidfd.iter().map(AsFd::as_fd).chain(pipes).chain(socket);
         let mut polls: Vec<PollFd<'_>> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-        match poll(&mut polls, PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX)) {
-            Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-            Err(err) => return Err(err.into()),
-        }
+        poll::wait(&mut polls, PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX))?;
     }
 }
 

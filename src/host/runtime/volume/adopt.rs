@@ -36,7 +36,7 @@ impl Volumes {
     ) -> Result<(), RuntimeError> {
         let anonymous = Self::anonymous_name(task, target);
         let (old, new) = (self.root.join(&anonymous), self.root.join(name));
-        let _guard = self.guard();
+        let _guard = self.lock.lock();
         if self.get(&anonymous).is_none() || self.is_adopted(&anonymous) {
             return Ok(());
         }

@@ -153,7 +153,7 @@ impl Runtime {
         }
         copyup::sync(staging)?;
         // A task lists the volume and then takes this lock, before it mounts the data directory.
-        let guard = self.volumes.guard();
+        let guard = self.volumes.lock.lock();
         self.check_import(name, may_replace)?;
         let is_new = self.volumes.publish_import(name, staging)?;
         self.volumes.restamp_imported(name);

@@ -12,13 +12,13 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Volume, Volumes, failed};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::runtime::error::{IoContext, RuntimeError};
@@ -67,10 +67,6 @@ pub(super) fn new_stamp() -> Stamp {
     Stamp { id: getrandom::u64().unwrap_or(0), generation: 0 }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Volumes {
     /// Loads the claims of `node` from `directory`, before any of its tasks starts.
     pub(crate) fn load_claims(&self, node: NodeId, directory: &Path) {
@@ -101,8 +97,8 @@ impl Volumes {
     }
 
     fn replace_record(&self, record: Record, persisted: Option<(PathBuf, Record)>) {
-        *lock(&self.claims.persisted) = persisted;
-        *lock(&self.claims.current) = record;
+        *self.claims.persisted.lock() = persisted;
+        *self.claims.current.lock() = record;
         if let Err(err) = self.reindex_all() {
             log::error!("{}", err.full_text());
         }
@@ -111,7 +107,7 @@ impl Volumes {
     /// Replaces the claims in memory. Returns whether [`Self::persist_claims`] has work to do.
     pub(crate) fn set_claims(&self, claims: Claims) -> bool {
         let has_work = !claims.is_empty();
-        let previous = std::mem::replace(&mut lock(&self.claims.current).claims, claims);
+        let previous = std::mem::replace(&mut self.claims.current.lock().claims, claims);
         self.claims.are_unknown.swap(false, Ordering::SeqCst) || has_work || !previous.is_empty()
     }
 
@@ -121,18 +117,18 @@ impl Volumes {
         if self.claims.are_unknown.load(Ordering::SeqCst) {
             return;
         }
-        let mut persisted = lock(&self.claims.persisted);
-        let record = lock(&self.claims.current).clone();
+        let mut persisted = self.claims.persisted.lock();
+        let record = self.claims.current.lock().clone();
         if let Some((path, stored)) = persisted.as_mut().filter(|(_, stored)| *stored != record) {
             match state_file::write(path, Kind::NODE_CLAIMS, VERSION, &record) {
                 Ok(()) => *stored = record.clone(),
-                Err(err) => log::warn!("cannot persist the claims: {}", error_chain::format(&err)),
+                Err(err) => log_chain!(warn, err, "cannot persist the claims"),
             }
         }
         drop(persisted);
         for volume in self.index.named() {
             if record.claims.get(&volume.name).and_then(|it| it.raise(volume.stamp)).is_some() {
-                let _guard = self.guard();
+                let _guard = self.lock.lock();
                 self.refresh(&volume.name);
             }
         }
@@ -141,7 +137,7 @@ impl Volumes {
     /// The IDs of the copies that the user has recently removed or replaced.
     #[must_use]
     pub(crate) fn removed_copies(&self) -> Vec<u64> {
-        lock(&self.claims.current).removed.clone()
+        self.claims.current.lock().removed.clone()
     }
 
     /// Fails unless each of these volumes is unclaimed, or is the claimed copy.
@@ -157,12 +153,12 @@ impl Volumes {
                     mismatch: Mismatch::Missing,
                 });
             }
-            if !lock(&self.claims.current).claims.contains_key(name) {
+            if !self.claims.current.lock().claims.contains_key(name) {
                 continue;
             }
-            let _guard = self.guard();
+            let _guard = self.lock.lock();
             let found = self.refresh(name);
-            let record = lock(&self.claims.current);
+            let record = self.claims.current.lock();
             if let Some(Err(mismatch)) =
                 record.claims.get(name).map(|it| it.check(found, &record.removed))
             {
@@ -180,7 +176,7 @@ impl Volumes {
         let are_unknown = self.claims.are_unknown.load(Ordering::SeqCst);
         let is_claimed = |path: &String| {
             (are_unknown && may_hold_data(path))
-                || lock(&self.claims.current).claims.contains_key(path)
+                || self.claims.current.lock().claims.contains_key(path)
         };
         for name in mounts.iter().filter_map(Mount::host_path).filter(is_claimed) {
             let path = PathBuf::from(&name);
@@ -198,7 +194,7 @@ impl Volumes {
     /// Notes in memory that the user removes a volume. The caller holds the lock.
     pub(super) fn record_removal(&self, name: &str) {
         if let Some(stamp) = self.read_stamp(name) {
-            let record = &mut *lock(&self.claims.current);
+            let record = &mut *self.claims.current.lock();
             volume_copy::record_removal(&mut record.removed, &record.claims, name, stamp);
         }
     }
@@ -207,7 +203,7 @@ impl Volumes {
     /// caller holds the lock, and calls [`Self::persist_claims`] afterwards.
     pub(super) fn restamp_imported(&self, name: &str) {
         self.record_removal(name);
-        let mut guard = lock(&self.claims.current);
+        let mut guard = self.claims.current.lock();
         let record = &mut *guard;
         if let Some(claimed) = record.claims.get(name) {
             volume_copy::record_removal(&mut record.removed, &record.claims, name, claimed.stamp);
@@ -223,10 +219,10 @@ impl Volumes {
     /// Reads a volume's stamp, after storing the generation that its claim issues.
     fn refresh(&self, name: &str) -> Option<Stamp> {
         let found = self.reindex(name)?;
-        let raised = lock(&self.claims.current).claims.get(name).and_then(|it| it.raise(found));
+        let raised = self.claims.current.lock().claims.get(name).and_then(|it| it.raise(found));
         let Some(raised) = raised else { return Some(found) };
         if let Err(err) = self.write_stamp(&self.root.join(name), raised) {
-            log::warn!("cannot store the generation of volume {name}: {}", err.full_text());
+            log_chain!(warn, err, "cannot store the generation of volume {name}");
         }
         self.reindex(name)
     }
@@ -242,7 +238,7 @@ impl Volumes {
     }
 
     pub(super) fn reindex_all(&self) -> Result<(), RuntimeError> {
-        let _guard = self.guard();
+        let _guard = self.lock.lock();
         self.index.load(self.list()?.into_iter().filter_map(|it| self.describe(it)).collect());
         Ok(())
     }
@@ -259,7 +255,7 @@ impl Volumes {
             let synced =
                 written.and_then(|()| HostDisk.sync_dir(&self.root).context("sync", &self.root));
             synced.map(|()| stamp).unwrap_or_else(|err| {
-                log::warn!("cannot store the ID of volume {name}: {}", err.full_text());
+                log_chain!(warn, err, "cannot store the ID of volume {name}");
                 Stamp::default()
             })
         });
@@ -280,12 +276,12 @@ impl Volumes {
                 return matches!(err, StateFileError::Io(_)).then(known);
             }
         };
-        let is_own = node.is_some() && node == lock(&self.claims.current).node;
+        let is_own = node.is_some() && node == self.claims.current.lock().node;
         Some(if is_own { stamp } else { Stamp { generation: 0, ..stamp } })
     }
 
     pub(super) fn write_stamp(&self, volume_dir: &Path, stamp: Stamp) -> Result<(), RuntimeError> {
-        let (path, node) = (volume_dir.join(STAMP_FILE), lock(&self.claims.current).node);
+        let (path, node) = (volume_dir.join(STAMP_FILE), self.claims.current.lock().node);
         state_file::write(&path, Kind::VOLUME_STAMP, VERSION, &StoredStamp { stamp, node })
             .map_err(|err| failed(&path, err))
     }

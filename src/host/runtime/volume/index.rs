@@ -1,11 +1,10 @@
 //! The named volumes of a node, kept in memory so that the event loop can report them without
 //! reading the disk.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use async_channel::{Receiver, Sender};
 
 use crate::base::collections::BTreeMap;
+use crate::base::sync::Mutex;
 use crate::model::volume::NodeVolume;
 use crate::model::volume_copy::Stamp;
 
@@ -28,11 +27,11 @@ impl Index {
     /// The named volumes, sorted by name.
     #[must_use]
     pub(crate) fn named(&self) -> Vec<NodeVolume> {
-        self.lock().values().cloned().collect()
+        self.volumes.lock().values().cloned().collect()
     }
 
     pub(super) fn stamp(&self, name: &str) -> Option<Stamp> {
-        self.lock().get(name).map(|volume| volume.stamp)
+        self.volumes.lock().get(name).map(|volume| volume.stamp)
     }
 
     /// Waits until a named volume is created, changed or removed. Supports one waiter.
@@ -54,17 +53,19 @@ impl Index {
 
     /// Sets all volumes before a session reports them, without a notification.
     pub(super) fn load(&self, volumes: Vec<NodeVolume>) {
-        *self.lock() = volumes.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+        *self.volumes.lock() =
+            volumes.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
     }
 
     pub(super) fn insert(&self, volume: &NodeVolume) {
-        if self.lock().insert(volume.name.clone(), volume.clone()).as_ref() != Some(volume) {
+        if self.volumes.lock().insert(volume.name.clone(), volume.clone()).as_ref() != Some(volume)
+        {
             self.notify();
         }
     }
 
     pub(super) fn remove(&self, name: &str) {
-        if self.lock().remove(name).is_some() {
+        if self.volumes.lock().remove(name).is_some() {
             self.notify();
         }
     }
@@ -72,10 +73,6 @@ impl Index {
     fn notify(&self) {
         let sent = self.changes.0.force_send(());
         debug_assert!(sent.is_ok(), "the index owns the receiver");
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, NodeVolume>> {
-        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

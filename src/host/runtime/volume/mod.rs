@@ -21,7 +21,7 @@ mod transfer;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,7 @@ use super::mounts::{normalize_target, require_mounted};
 use super::overlay::create_dir;
 use crate::base::error_chain;
 use crate::base::id::TaskId;
+use crate::base::sync::Mutex;
 use crate::base::time::Wall;
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::disk::{Disk as _, HostDisk};
@@ -91,7 +92,7 @@ impl VolumeMetadata {
         match state_file::read(&path, Kind::VOLUME, METADATA_VERSION) {
             Ok(metadata) => metadata.unwrap_or_default(),
             Err(err) => {
-                log::error!("the volume's labels are lost: {}", error_chain::format(&err));
+                log_chain!(error, err, "the volume's labels are lost");
                 Self::default()
             }
         }
@@ -199,7 +200,7 @@ impl Volumes {
                 match remove_tree(&path) {
                     Ok(()) => log::info!("removed the leftovers of a volume in {path:?}"),
                     Err(err) => {
-                        log::error!("cannot remove the leftovers of a volume: {}", err.full_text())
+                        log_chain!(error, err, "cannot remove the leftovers of a volume")
                     }
                 }
             }
@@ -318,7 +319,7 @@ impl Volumes {
     pub(super) fn release(&self, names: &[String]) {
         for name in names {
             if let Err(err) = self.mounter.unmount_if_unused(name) {
-                log::warn!("cannot unmount volume {name}: {}", err.full_text());
+                log_chain!(warn, err, "cannot unmount volume {name}");
             }
         }
     }
@@ -343,7 +344,7 @@ impl Volumes {
         MountOptions::parse(requested)
             .map_err(|reason| RuntimeError::Volume(format!("create {name}: {reason}")))?;
         self.require_disk(name)?;
-        let _guard = self.guard();
+        let _guard = self.lock.lock();
         let volume_dir = self.root.join(name);
         let options = if has_options(&volume_dir) {
             let mount_point = self.mounter.mount_point(name);
@@ -429,7 +430,7 @@ impl Volumes {
         check_name(name)?;
         // A new volume of this name must not find the old one's mount.
         self.mounter.unmount_if_unused(name)?;
-        let guard = self.guard();
+        let guard = self.lock.lock();
         if self.get(name).is_none() {
             return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
         }
@@ -454,7 +455,7 @@ impl Volumes {
         let entries = std::fs::read_dir(&self.root).context("list the volumes in", &self.root)?;
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         for name in names.filter(|name| is_anonymous_of(task, name)).collect::<Vec<_>>() {
-            let guard = self.guard();
+            let guard = self.lock.lock();
             // It may have been removed concurrently. Of an adopted volume, only the link is left.
             if self.root.join(&name).symlink_metadata().is_ok() {
                 remove_tree(&self.detach(&name, guard)?)?;
@@ -470,10 +471,6 @@ impl Volumes {
         drop(guard);
         hit(Point::ContainerVolumeAside);
         Ok(trash)
-    }
-
-    fn guard(&self) -> MutexGuard<'_, ()> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

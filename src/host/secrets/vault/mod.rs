@@ -14,10 +14,11 @@
 //! The next start or store update completes the remaining steps.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::sync::Mutex;
 use crate::host::disk::LogKey;
 use crate::host::disk::key;
 use crate::host::disk::key::KeyError;
@@ -181,7 +182,7 @@ impl Vault {
         version: u64,
         key: Option<&UnlockKey>,
     ) -> Result<AutolockChange, VaultError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.transition_pending {
             self.reseal_keys(&mut state)?;
         }
@@ -215,7 +216,7 @@ impl Vault {
     /// # Errors
     /// As [`Self::set_autolock`].
     pub(crate) fn finish_transition(&self) -> Result<(), VaultError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.transition_pending { self.reseal_keys(&mut state) } else { Ok(()) }
     }
 
@@ -237,7 +238,7 @@ impl Vault {
     /// # Errors
     /// When a file cannot be written; then the node needs its key after a restart.
     pub(crate) fn disable_after_demotion(&self) -> Result<(), VaultError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // The node may have been promoted again by now.
         Credentials::reseal(self.data.path(), state.secret.as_ref(), false)?;
         remove(&self.data)?;
@@ -250,7 +251,7 @@ impl Vault {
     /// # Errors
     /// When it cannot be read or written.
     pub(crate) fn log_key(&self) -> Result<LogKey, VaultError> {
-        let state = self.state();
+        let state = self.state.lock();
         let seal = state.sealing_secret().is_some();
         Ok(key::open_key(&self.data.raft(), state.secret.as_ref(), seal)?)
     }
@@ -260,7 +261,7 @@ impl Vault {
     /// # Errors
     /// As [`Credentials::read`].
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, CredentialsError> {
-        Credentials::read(self.data.path(), self.state().secret.as_ref())
+        Credentials::read(self.data.path(), self.state.lock().secret.as_ref())
     }
 
     /// Persists the credentials, sealed if autolock is on.
@@ -271,16 +272,12 @@ impl Vault {
         &self,
         credentials: &Credentials,
     ) -> Result<(), CredentialsError> {
-        credentials.write(self.data.path(), self.state().sealing_secret())
+        credentials.write(self.data.path(), self.state.lock().sealing_secret())
     }
 
     /// Waits for what [`Vault::persist_credentials`] writes in another thread.
     pub(crate) fn wait_for_writes(&self) {
-        drop(self.state());
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        drop(self.state.lock());
     }
 }
 

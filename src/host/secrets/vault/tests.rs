@@ -156,7 +156,7 @@ impl TestRoot {
     /// The secret of a vault that is locked with this key.
     fn secret(&self, key: u8) -> [u8; 32] {
         let vault = self.locked().unlock(&unlock_key(key)).unwrap();
-        let state = vault.state();
+        let state = vault.state.lock();
         *state.secret.as_ref().unwrap().bytes()
     }
 }

@@ -53,7 +53,7 @@ const CONNECTIONS_MAX: usize = 4_096;
 const TIMER_RESOLUTION_US: u64 = 100_000;
 
 /// This node's part in relaying. It holds no memory or timer without a relay route.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Relay {
     connections: Slab<Connection>,
     splices: Splices,
@@ -135,18 +135,6 @@ fn peer_address(cx: &Context, node: NodeId) -> Option<SocketAddr> {
 }
 
 impl Relay {
-    pub(super) const fn new() -> Self {
-        Self {
-            connections: Slab::new(),
-            splices: Splices::new(),
-            uplinks: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            redials: BTreeMap::new(),
-            events: VecDeque::new(),
-            timer_at: None,
-        }
-    }
-
     pub(super) const fn is_empty(&self) -> bool {
         self.connections.len() == 0 && self.splices.is_empty()
     }

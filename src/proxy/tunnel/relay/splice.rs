@@ -34,7 +34,7 @@ pub(super) struct Splice {
     pumps: [Pump; 2],
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Splices {
     splices: Slab<Splice>,
     /// Allocated while there is a splice.
@@ -43,10 +43,6 @@ pub(super) struct Splices {
 }
 
 impl Splices {
-    pub(super) const fn new() -> Self {
-        Self { splices: Slab::new(), buffers: None, scan_at: None }
-    }
-
     pub(super) fn limit(cx: &Context) -> usize {
         SPLICES_MAX.min(cx.limits.flows)
     }
@@ -79,7 +75,7 @@ impl Splices {
     /// Forwards in both directions, because both sockets have the same tag.
     pub(super) fn on_event(&mut self, cx: &Context, key: Key, events: EpollFlags) {
         let Some(splice) = self.splices.get_mut(key) else { return };
-        let buffers = self.buffers.get_or_insert_with(BufferPool::new);
+        let buffers = self.buffers.get_or_insert_default();
         let mut failed = events.contains(EpollFlags::EPOLLERR);
         for (from, pump) in splice.pumps.iter_mut().enumerate().filter(|(_, it)| !it.eof_sent) {
             let (source, sink) = (splice.sockets[from].as_fd(), splice.sockets[1 - from].as_fd());

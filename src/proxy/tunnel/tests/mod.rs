@@ -37,9 +37,9 @@ struct Proxy {
 impl Proxy {
     fn new() -> Self {
         let cx = Context::new(Limits { flows: 64, sessions: 4 }).unwrap();
-        let mut tunnels = Tunnels::new();
+        let mut tunnels = Tunnels::default();
         tunnels.buffers.allocate();
-        Self { cx, tcp: Tcp::new(), tunnels }
+        Self { cx, tcp: Tcp::default(), tunnels }
     }
 
     fn with_identity(identity: &Identity) -> Self {

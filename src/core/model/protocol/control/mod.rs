@@ -285,11 +285,7 @@ pub struct Identity {
     pub removed: Vec<NodeId>,
 }
 
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").field("removed", &self.removed).finish_non_exhaustive()
-    }
-}
+impl_debug!(Identity { removed, .. });
 
 /// The counters of the tunnels between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

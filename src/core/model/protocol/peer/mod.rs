@@ -212,12 +212,8 @@ pub struct Join {
     pub description: Vec<u8>,
 }
 
-impl std::fmt::Debug for Join {
-    /// Omits the secret, to keep it out of logs.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Join").field("advertise", &self.advertise).finish_non_exhaustive()
-    }
-}
+// Omits the secret, to keep it out of logs.
+impl_debug!(Join { advertise, .. });
 
 /// A new member's credentials.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,12 +228,8 @@ pub struct Joined {
     pub gossip_keys: Vec<[u8; 32]>,
 }
 
-impl std::fmt::Debug for Joined {
-    /// Omits the keys.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Joined").field("managers", &self.managers).finish_non_exhaustive()
-    }
-}
+// Omits the keys.
+impl_debug!(Joined { managers, .. });
 
 /// A node's renewed certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

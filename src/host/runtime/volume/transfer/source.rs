@@ -9,7 +9,7 @@ impl Session<'_> {
     pub(super) fn send(&self, is_final: bool, channel: &mut Channel<'_>) -> Result<(), PassError> {
         let volume_dir = self.volumes.root.join(self.name);
         // Waits for a removal that began before this request. Later ones are refused.
-        let guard = self.volumes.guard();
+        let guard = self.volumes.lock.lock();
         let volume = self.volumes.get(self.name).ok_or_else(|| refusal("no such volume"))?;
         drop(guard);
         if has_options(&volume_dir) {
@@ -72,7 +72,7 @@ impl Session<'_> {
                 ));
             }
         };
-        let trash = exists.then(|| volumes.detach(self.name, volumes.guard())).transpose()?;
+        let trash = exists.then(|| volumes.detach(self.name, volumes.lock.lock())).transpose()?;
         sync_dir(&volumes.root)?;
         let removed = self.state(Phase::Removed { fenced });
         // Deleting first makes room for the state on a full disk.

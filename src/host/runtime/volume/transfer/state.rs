@@ -3,14 +3,14 @@
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
 use crate::base::id::{ClusterId, TaskId};
+use crate::base::sync::Mutex;
 use crate::host::disk::state_file;
 use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::runtime::error::{IoContext, RuntimeError};
@@ -121,7 +121,7 @@ impl Transfers {
             let path = entry.path().join(STATE_FILE);
             match state_file::read(&path, Kind::VOLUME_TRANSFER, STATE_VERSION) {
                 Ok(state) => table.states.extend(state.map(|state| (name, state))),
-                Err(err) => log::error!("ignoring a volume move: {}", error_chain::format(&err)),
+                Err(err) => log_chain!(error, err, "ignoring a volume move"),
             }
         }
         Self { root, table: Mutex::new(table), request_ended: Condvar::new() }
@@ -141,7 +141,7 @@ impl Transfers {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Refuses a request of an older move. Otherwise ends the volume's request in progress, whose
@@ -217,10 +217,10 @@ impl Transfers {
     /// volume must be able to leave such a disk, and a move to it must be able to end.
     pub(super) fn force(&self, table: &mut Table, volume: &str, state: State) {
         if let Err(err) = self.set(table, volume, state.clone()) {
-            log::warn!("cannot persist the move of volume {volume}: {}", err.full_text());
+            log_chain!(warn, err, "cannot persist the move of volume {volume}");
             // Without a state, a restarted daemon refuses to publish or remove the volume.
             if let Err(err) = state_file::remove(&self.directory(volume).join(STATE_FILE)) {
-                log::warn!("cannot remove the outdated state: {}", error_chain::format(&err));
+                log_chain!(warn, err, "cannot remove the outdated state");
             }
             table.states.insert(volume.to_owned(), state);
         }

@@ -95,7 +95,7 @@ impl Session<'_> {
         let volumes = self.volumes;
         let (staging, volume_dir) =
             (volumes.transfers.staging(self.name), volumes.root.join(self.name));
-        let guard = volumes.guard();
+        let guard = volumes.lock.lock();
         self.check_name_is_free()?;
         volumes.write_stamp(&staging, Stamp::of_move(self.id, self.name))?;
         let empty = volume_dir.exists().then(|| volumes.move_to_trash(&volume_dir)).transpose()?;
@@ -107,7 +107,7 @@ impl Session<'_> {
         volumes.transfers.force(&mut volumes.transfers.lock(), self.name, published);
         synced?;
         if let Some(Err(err)) = empty.map(|trash| remove_tree(&trash)) {
-            log::warn!("cannot remove the replaced empty volume: {}", err.full_text());
+            log_chain!(warn, err, "cannot remove the replaced empty volume");
         }
         Ok(())
     }
