@@ -135,6 +135,18 @@ pub(super) async fn call_any_address<T>(
                 Ok(response) => return Ok(response),
                 Err(DialError::Refused { refusal: Refusal::Removed, .. })
                     if matches!(expected, ExpectedPeer::AnyManager) => {}
+                // A manager without a leader may be left over from before a restore, and the other
+                // node that has answered may be the new leader.
+                Err(
+                    err @ DialError::Refused {
+                        refusal: Refusal::NotLeader { leader: None }, ..
+                    },
+                ) => {
+                    failed = err.into();
+                    if !matches!(expected, ExpectedPeer::AnyManager) {
+                        break;
+                    }
+                }
                 // The manager itself responded, so the other candidate addresses are irrelevant.
                 Err(err @ DialError::Refused { .. }) => return Err(err.into()),
                 Err(err) => {

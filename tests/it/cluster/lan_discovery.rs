@@ -7,8 +7,9 @@ use std::process::Command;
 use nix::sched::{CloneFlags, setns};
 
 use super::{Cluster, address};
+use crate::backup::{path_in, with_passphrase};
 use crate::crash_recovery::power_cut;
-use crate::node::run_checked;
+use crate::node::{Node, run_checked};
 use crate::trust::gossip_keys;
 
 /// Binds a UDP socket in a network namespace.
@@ -183,5 +184,38 @@ fn healthy_cluster_neither_sends_beacons_nor_responds_to_those_of_another() {
     for (before, after) in before.iter().zip(logs()) {
         let added = &after[before.len()..];
         assert!(!added.contains("beacon") && !added.contains(&address(1)), "{added}");
+    }
+}
+
+#[test]
+fn old_managers_find_a_restored_one_at_an_address_that_another_had() {
+    let mut cluster = Cluster::swarm(&["manager", "manager"]);
+    deploy(&cluster);
+    let (backup, old) = (path_in(&cluster.nodes[0], "backup"), [1, 2].map(|n| cluster.id(n)));
+    let run = |node: &Node, command| {
+        node.ok(&with_passphrase(node, &[command, &backup]).each_ref().map(String::as_str))
+    };
+    run(&cluster.nodes[0], "backup");
+    let shifted = [1, 2, 0].map(address);
+    cut_power(&mut cluster);
+    for (n, ip) in shifted.iter().enumerate() {
+        lease(&cluster, n, ip);
+        cluster.nodes[n].start_daemon();
+    }
+    assert_recovers(&cluster, &shifted.each_ref().map(String::as_str));
+    cut_power(&mut cluster);
+    for name in ["node", "raft"] {
+        std::fs::remove_dir_all(cluster.nodes[0].data_root().join(name)).unwrap();
+    }
+    for n in 0..3 {
+        lease(&cluster, n, &address(n));
+        cluster.nodes[n].start_daemon();
+        if n == 0 {
+            run(&cluster.nodes[0], "restore");
+        }
+    }
+    for id in old {
+        let state = || cluster.nodes[0].api(&format!("/nodes/{id}"))["Status"]["State"].clone();
+        cluster.nodes[0].wait("an old manager is ready", || (state() == "ready").then_some(()));
     }
 }
