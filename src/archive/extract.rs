@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, makedev};
 use rustix::io::Errno;
 
-use super::acl::ACCESS_ACL;
+use super::acl::is_acl;
 use super::error::{ArchiveError, Result};
 use super::exact;
 use super::metadata::{CAPABILITY, Fidelity, Metadata};
@@ -112,7 +112,7 @@ struct Extractor<'a> {
     buffer: Vec<u8>,
 }
 
-/// A directory that gets its mode and time after its content is written.
+/// A directory that gets its mode, ACLs and time after its content is written.
 struct OpenDirectory {
     file: File,
     /// Ends with a slash.
@@ -239,10 +239,10 @@ impl<'a> Extractor<'a> {
             return exact::apply_metadata(&file, entry);
         }
         let mut metadata = self.metadata(entry);
-        let early = Metadata { mode: None, mtime: None, ..metadata.clone() };
+        // ACLs come last, so that the content does not inherit the default ACL.
+        let xattrs = metadata.xattrs.extract_if(.., |(name, _)| !is_acl(name)).collect();
+        let early = Metadata { owner: metadata.owner.take(), xattrs, ..Metadata::default() };
         early.apply(file.as_fd(), Fidelity::Portable)?;
-        metadata.owner = None;
-        metadata.xattrs.retain(|(name, _)| name == ACCESS_ACL);
         self.directories.push(OpenDirectory { file, path: [path, b"/"].concat(), metadata });
         Ok(())
     }

@@ -49,7 +49,7 @@ pub(crate) fn is_volume_xattr(name: &[u8]) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fidelity {
     /// Image layers and `cp` keep portable attributes. The file system may lack any of them except
-    /// capabilities. As with tar, a file inherits the default ACL of its directory.
+    /// capabilities. A file keeps the ACL that it has inherited.
     Portable,
     /// The first copy into a volume keeps portable attributes. A file server may refuse any.
     BestEffort,

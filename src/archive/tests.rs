@@ -246,3 +246,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_file_does_not_inherit_the_default_acl_of_its_archive() {
+    let (scratch, mut directory) = (Scratch::new("acl"), entry(Kind::Directory, "d", ""));
+    let default = acl::from_text("user::rwx,user:77:rwx,group::r-x,mask::rwx,other::---").unwrap();
+    directory.xattrs = vec![(b"system.posix_acl_default".to_vec(), default)];
+    let archive = [header::encode(&directory), tar(&[(Kind::Regular, "d/f", "")])].concat();
+    scratch.extract(&archive, Symlinks::Refuse, "").unwrap();
+    let acls = |name| metadata::read_xattrs(&File::open(scratch.0.join(name)).unwrap(), is_acl);
+    assert_eq!(["root/d", "root/d/f"].map(|it| acls(it).unwrap()), [directory.xattrs, Vec::new()]);
+}

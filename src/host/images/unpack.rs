@@ -6,6 +6,7 @@
 //! decompresses, and a second thread hashes the tar stream and writes the files. They allocate only
 //! a few buffers and the list of directory times.
 
+use std::cell::Cell;
 use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -23,8 +24,8 @@ use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::pipe::{PipeReader, pipe};
 use super::writeback::{EarlySync, Writeback};
-use crate::archive::metadata::{Fidelity, Metadata, set_mtime};
-use crate::archive::{Entry, Kind, TarStream, decompress, descriptor_path};
+use crate::archive::metadata::{Fidelity, Metadata, remove_xattrs, set_mtime};
+use crate::archive::{Entry, Kind, TarStream, decompress, descriptor_path, is_acl};
 use crate::base::collections::BTreeMap;
 use crate::host::os::tree::remove_tree;
 use crate::model::image::digest::Digest;
@@ -109,6 +110,8 @@ struct LayerWriter {
     /// Remaining byte budget for `directory_times`. A layer that exceeds it is rejected.
     times_budget: u64,
     times_bytes_max: u64,
+    /// An entry had an ACL, so later ones may inherit it.
+    has_acls: Cell<bool>,
     space: SpaceGuard,
     buffer: Vec<u8>,
     bytes: u64,
@@ -124,6 +127,7 @@ impl LayerWriter {
             path: path.to_owned(),
             root: Rc::new(root),
             last_parent: None,
+            has_acls: Cell::new(false),
             directory_times: BTreeMap::new(),
             times_budget: limits.directories_bytes_max,
             times_bytes_max: limits.directories_bytes_max,
@@ -418,6 +422,10 @@ impl LayerWriter {
         // chown treats this value as "do not change".
         if entry.uid == u32::MAX || entry.gid == u32::MAX {
             return Err(ImageError::archive(&entry.path, "its owner is out of range"));
+        }
+        if self.has_acls.get() || entry.xattrs.iter().any(|(name, _)| is_acl(name)) {
+            self.has_acls.set(true);
+            remove_xattrs(file.as_fd(), is_acl).map_err(|e| self.failed(entry, e))?;
         }
         let applied = Metadata::of_entry(entry).apply(file.as_fd(), Fidelity::Portable);
         applied.map(drop).map_err(|e| self.failed(entry, e))

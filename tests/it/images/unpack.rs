@@ -223,3 +223,18 @@ fn umoci_sees_the_same_files() {
     let overlay = Overlay::new(&dir.path("mnt"), &layers);
     assert_eq!(listing(&overlay.0), listing(&bundle.join("rootfs")));
 }
+
+#[test]
+fn a_file_does_not_inherit_the_default_acl_of_its_layer() {
+    let dir = TempDir::new();
+    let acl = b"user::rwx,user:77:rwx,group::r-x,mask::rwx,other::---";
+    let layer = Tar::default()
+        .pax(&[("SCHILY.acl.default", acl)])
+        .dir("d", 0o755)
+        .file("d/f", b"x")
+        .finish();
+    let root = unpack(&open(&dir.path("store")), &[layer]).remove(0);
+    let has = |path, name| rustix::fs::getxattr(root.join(path), name, &mut [0; 256]).is_ok();
+    assert!(has("d", "system.posix_acl_default"));
+    assert!(!has("d/f", "system.posix_acl_access"));
+}
