@@ -27,6 +27,10 @@ pub(crate) const VOLUME_DRIVERS: &[&str] = &["local"];
 #[must_use]
 pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo) -> json::Node {
     let description = &node.description;
+    // A demoted node keeps its manager address until its next session, which it may never open.
+    let may_manage = node.spec.role == Role::Manager
+        || state == NodeState::Ready
+        || view.voters.contains(&node.id);
     json::Node {
         id: node.id.to_string(),
         version: Version { index: node.meta.version },
@@ -66,15 +70,17 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
             }),
             addr: node.address.clone(),
         },
-        manager_status: node.manager.as_ref().map(|addr| json::ManagerStatus {
-            leader: Some(node.id) == view.leader,
-            reachability: match state {
-                // The manager is not a Raft voter yet, so it does not count towards quorum.
-                NodeState::Ready if !view.voters.contains(&node.id) => "unknown",
-                _ => state.reachability(),
+        manager_status: node.manager.as_ref().filter(|_| may_manage).map(|addr| {
+            json::ManagerStatus {
+                leader: Some(node.id) == view.leader,
+                reachability: match state {
+                    // The manager is not a Raft voter yet, so it does not count towards quorum.
+                    NodeState::Ready if !view.voters.contains(&node.id) => "unknown",
+                    _ => state.reachability(),
+                }
+                .to_owned(),
+                addr: addr.clone(),
             }
-            .to_owned(),
-            addr: addr.clone(),
         }),
         warnings: Vec::new(),
     }
@@ -177,6 +183,7 @@ mod tests {
     fn manager_is_reachable_once_it_is_a_voter() {
         let mut it = sample::node();
         it.manager = Some("10.0.0.2:2377".to_owned());
+        it.spec.role = Role::Worker;
         let mut view = View::default();
         let reachability = |view: &View, state| {
             node(&it, state, view, TlsInfo::default())
@@ -184,6 +191,7 @@ mod tests {
                 .map(|status| status.reachability)
         };
         assert_eq!(reachability(&view, NodeState::Ready).as_deref(), Some("unknown"));
+        assert_eq!(reachability(&view, NodeState::Down), None, "it was demoted and has left");
         view.voters.insert(it.id);
         assert_eq!(reachability(&view, NodeState::Ready).as_deref(), Some("reachable"));
         assert_eq!(reachability(&view, NodeState::Down).as_deref(), Some("unreachable"));

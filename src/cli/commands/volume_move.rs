@@ -225,6 +225,10 @@ fn poll(current: &VolumeMove, client: &Client) -> Result<VolumeMove, CliError> {
         std::thread::sleep(POLL_INTERVAL);
         match fetch(client) {
             Err(_) if since.elapsed() < OUTAGE_MAX => {}
+            Err(CliError::Daemon { status, message }) => {
+                let hint = "The move continues: see 'skep volume move --list' on a manager.";
+                return Err(CliError::Daemon { status, message: format!("{message}\n{hint}") });
+            }
             moves => break moves?,
         }
     };
