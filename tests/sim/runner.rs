@@ -85,7 +85,7 @@ pub(crate) fn print_line(text: &str) {
 
 /// The invariant name at the start of a message. Failures with the same name count as the same.
 fn invariant_name(reason: &str) -> &str {
-    reason.split(':').next().unwrap_or("")
+    reason.trim_start_matches("assertion `left == right` failed: ").split(':').next().unwrap_or("")
 }
 
 fn parse_faults(text: &str) -> BTreeSet<usize> {
