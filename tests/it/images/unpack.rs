@@ -227,9 +227,11 @@ fn umoci_sees_the_same_files() {
 #[test]
 fn a_file_does_not_inherit_the_default_acl_of_its_layer() {
     let dir = TempDir::new();
-    let acl = b"user::rwx,user:77:rwx,group::r-x,mask::rwx,other::---";
+    // The ACL `u::rwx,u:77:rwx,g::rwx,m::rwx,o::rwx`.
+    let entries = [1, 2, 4, 16, 32].map(|tag| [tag, 0, 7, 0, 77, 0, 0, 0]);
+    let acl: Vec<u8> = [vec![2, 0, 0, 0], entries.concat()].concat();
     let layer = Tar::default()
-        .pax(&[("SCHILY.acl.default", acl)])
+        .pax(&[("SCHILY.xattr.system.posix_acl_default", &acl[..])])
         .dir("d", 0o755)
         .file("d/f", b"x")
         .finish();
