@@ -51,8 +51,9 @@ pub(super) fn refill(tx: &mut Transaction<'_>) {
         let tasks = || ids.iter().filter_map(|id| tx.task(*id));
         // An update replaces an outdated task at its own pace.
         let was_stopped = |task: &Task| {
-            let is_current = task.status.state == TaskState::Shutdown && !tx.is_outdated(task);
-            (is_current && restart::may_reschedule(tx.service()))
+            let has_stopped =
+                matches!(task.status.state, TaskState::Shutdown | TaskState::Orphaned);
+            (has_stopped && !tx.is_outdated(task) && restart::may_reschedule(tx.service()))
                 || task.awaits_restart(tx.service())
         };
         if !tasks().any(Task::should_run) && tasks().next_back().is_some_and(was_stopped) {
