@@ -91,7 +91,7 @@ impl World {
         if times == 0 || !self.faults_enabled {
             return self.net.heal(number);
         }
-        if times % 2 == 0 {
+        if times.is_multiple_of(2) {
             self.net.add_partition(number, partition);
         } else {
             self.net.heal(number);
