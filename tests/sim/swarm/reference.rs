@@ -9,7 +9,7 @@ use skep::logic::codec;
 use skep::logic::raft::io::{Entry, Payload};
 use skep::logic::restore::hold_reason;
 use skep::logic::security::trust::TrustRecord;
-use skep::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
+use skep::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store, Stored};
 use skep::model::entry::Change;
 use skep::model::object::{Object, ObjectId};
 use skep::model::service::{Mode, PublishMode, Service, UpdateOrder};
@@ -174,7 +174,7 @@ impl ReferenceState {
         self.change_count += 1;
         for effect in &applied.effects {
             match effect {
-                Effect::Task(task) => {
+                Effect::Put(Stored::Task(task)) => {
                     // A merge may add the task of a lost entry, whose ID the store has since used
                     // on another node and removed.
                     if self.may_lose_data && before.task(task.id).is_none() {
@@ -186,20 +186,17 @@ impl ReferenceState {
                     self.invariant_one_desired_per_slot(task, unstable);
                     self.invariant_move_improves_spread(task, &before, unstable);
                 }
-                Effect::Service(service) => {
+                Effect::Put(Stored::Service(service)) => {
                     self.invariant_no_port_or_vip_twice(service);
                     self.invariant_a_healthy_cluster_holds_no_service(service);
                 }
                 Effect::Remove(ObjectId::Task(id)) => {
                     self.invariant_no_task_is_lost(*id, &before);
                 }
-                Effect::Cluster(cluster) => self.rebalance_enabled |= cluster.rebalance,
-                Effect::Remove(_)
-                | Effect::Node(_)
-                | Effect::Network(_)
-                | Effect::Secret(_)
-                | Effect::Config(_)
-                | Effect::Resource(_) => {}
+                Effect::Put(Stored::Cluster(cluster)) => {
+                    self.rebalance_enabled |= cluster.rebalance
+                }
+                Effect::Put(_) | Effect::Remove(_) => {}
             }
         }
     }

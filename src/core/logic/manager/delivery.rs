@@ -10,7 +10,7 @@
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::restore;
-use crate::logic::store::{Effect, Store};
+use crate::logic::store::{Effect, Store, Stored};
 use crate::model::object::ObjectId;
 use crate::model::payload::CONFIG_BYTES_MAX;
 use crate::model::protocol::delivery::{Content, Contents, Delivery, Key};
@@ -44,7 +44,7 @@ impl DeliverySettings {
 
 /// Whether a committed write may change autolock or any credentials.
 pub(super) fn affects_all_nodes(effect: &Effect) -> bool {
-    if let Effect::Resource(it) = effect {
+    if let Effect::Put(Stored::Resource(it)) = effect {
         return it.kind == registry_auth::KIND || it.name == unlock_key::RESOURCE_NAME;
     }
     matches!(effect, Effect::Remove(ObjectId::Resource(_)))

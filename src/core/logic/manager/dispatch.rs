@@ -15,7 +15,7 @@ use super::report::Reports;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::logic::restore::FenceRecord;
-use crate::logic::store::{Effect, Store};
+use crate::logic::store::{Effect, Store, Stored};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::object::ObjectId;
 use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
@@ -123,8 +123,10 @@ impl Dispatch {
             None => {}
         }
         let changes_claims = match effect {
-            Effect::Resource(resource) => [volume::RESOURCE_KIND, volume_move::RESOURCE_KIND]
-                .contains(&resource.kind.as_str()),
+            Effect::Put(Stored::Resource(resource)) => {
+                [volume::RESOURCE_KIND, volume_move::RESOURCE_KIND]
+                    .contains(&resource.kind.as_str())
+            }
             other => matches!(other, Effect::Remove(ObjectId::Resource(_))),
         };
         self.has_changed_claims |= changes_claims;
@@ -133,7 +135,7 @@ impl Dispatch {
             self.sessions.values_mut().for_each(|session| session.recheck = true);
             self.has_pending = true;
         }
-        if let Effect::Cluster(cluster) = effect
+        if let Effect::Put(Stored::Cluster(cluster)) = effect
             && (1..cluster.epoch).contains(&self.epoch)
         {
             // Workers may have ignored assignments from the previous epoch.

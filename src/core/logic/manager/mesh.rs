@@ -83,17 +83,19 @@ impl Mesh {
         }
         for effect in &applied.effects {
             match effect {
-                Effect::Node(node) => {
+                Effect::Put(Stored::Node(node)) => {
                     self.nodes.insert(node.id);
                 }
-                Effect::Service(service) => {
+                Effect::Put(Stored::Service(service)) => {
                     self.services.insert(service.id);
                 }
-                Effect::Task(task) => {
+                Effect::Put(Stored::Task(task)) => {
                     self.tasks.extend(task_networks(task));
                     self.stale_subscriptions.extend(task.node);
                 }
-                Effect::Network(_) => self.stale_subscriptions.extend(self.sessions.keys()),
+                Effect::Put(Stored::Network(_)) => {
+                    self.stale_subscriptions.extend(self.sessions.keys())
+                }
                 Effect::Remove(ObjectId::Network(id)) => {
                     self.records.apply(Update { left_networks: vec![*id], ..Update::default() });
                     self.stale_subscriptions.extend(self.sessions.keys());
@@ -104,17 +106,8 @@ impl Mesh {
                 Effect::Remove(ObjectId::Service(id)) => {
                     self.services.insert(*id);
                 }
-                Effect::Cluster(_) => self.cluster_changed = true,
-                Effect::Secret(_)
-                | Effect::Config(_)
-                | Effect::Resource(_)
-                | Effect::Remove(
-                    ObjectId::Cluster(_)
-                    | ObjectId::Task(_)
-                    | ObjectId::Secret(_)
-                    | ObjectId::Config(_)
-                    | ObjectId::Resource(_),
-                ) => {}
+                Effect::Put(Stored::Cluster(_)) => self.cluster_changed = true,
+                Effect::Put(_) | Effect::Remove(_) => {}
             }
         }
     }

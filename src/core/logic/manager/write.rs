@@ -13,7 +13,7 @@ use crate::base::time::{Now, Time};
 use crate::logic::codec::{self, CodecError};
 use crate::logic::orchestrator;
 use crate::logic::raft::io::ProposeError;
-use crate::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store};
+use crate::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store, Stored};
 use crate::logic::volumes::named_mounts;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::schema;
@@ -112,7 +112,9 @@ impl Manager {
             self.mark_dirty(effect);
             self.leader.nodes.apply(effect);
         }
-        let affects_balance = |it: &Effect| matches!(it, Effect::Node(_) | Effect::Service(_));
+        let affects_balance = |it: &Effect| {
+            matches!(it, Effect::Put(Stored::Node(_)) | Effect::Put(Stored::Service(_)))
+        };
         if applied.effects.iter().any(affects_balance) {
             self.schedule_rebalance(now);
         }
@@ -143,11 +145,11 @@ impl Manager {
         let leader = &mut self.leader;
         match effect {
             // The service may have released addresses.
-            Effect::Service(service) => {
+            Effect::Put(Stored::Service(service)) => {
                 leader.dirty.insert(service.id);
                 leader.dirty.extend(&leader.waiting);
             }
-            Effect::Task(task) => {
+            Effect::Put(Stored::Task(task)) => {
                 // The services that share a tmpfs with the task follow it.
                 if task.is_active() && task.status.state == TaskState::Assigned {
                     leader.dirty.extend(tmpfs_users(&leader.planned, task));
@@ -161,9 +163,9 @@ impl Manager {
                 leader.dirty.extend(&leader.waiting);
             }
             Effect::Remove(ObjectId::Task(_)) => leader.dirty.extend(&leader.waiting),
-            Effect::Node(node) => self.node_changed(node.id),
+            Effect::Put(Stored::Node(node)) => self.node_changed(node.id),
             Effect::Remove(ObjectId::Node(id)) => self.node_changed(*id),
-            Effect::Cluster(cluster) => {
+            Effect::Put(Stored::Cluster(cluster)) => {
                 // The feature level may have risen.
                 for (id, description) in std::mem::take(&mut leader.deferred_descriptions) {
                     leader.descriptions.entry(id).or_insert(description);
@@ -174,16 +176,18 @@ impl Manager {
                 // The task history limit may have changed.
                 leader.dirty.extend(leader.planned.services().map(|service| service.id));
             }
-            Effect::Network(_) => {
+            Effect::Put(Stored::Network(_)) => {
                 leader.dirty.extend(leader.planned.services().map(|service| service.id));
             }
             // No task waits for these: they must exist before a spec that names them is accepted.
-            Effect::Secret(_) | Effect::Config(_) => {}
-            Effect::Resource(resource) if resource.kind == volume_move::RESOURCE_KIND => {
+            Effect::Put(Stored::Secret(_)) | Effect::Put(Stored::Config(_)) => {}
+            Effect::Put(Stored::Resource(resource))
+                if resource.kind == volume_move::RESOURCE_KIND =>
+            {
                 leader.dirty.extend(leader.planned.services().map(|service| service.id));
             }
             // A volume claim may have changed.
-            Effect::Resource(_) | Effect::Remove(ObjectId::Resource(_)) => {
+            Effect::Put(Stored::Resource(_)) | Effect::Remove(ObjectId::Resource(_)) => {
                 leader.dirty.extend(&leader.waiting);
             }
             Effect::Remove(

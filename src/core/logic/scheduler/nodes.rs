@@ -12,7 +12,7 @@ use super::{FAILURES_MAX, FAILURES_WINDOW};
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::Wall;
-use crate::logic::store::{Effect, Store};
+use crate::logic::store::{Effect, Store, Stored};
 use crate::model::node::{Node, NodeState};
 use crate::model::object::ObjectId;
 use crate::model::task::{Task, TaskState};
@@ -70,26 +70,14 @@ impl NodeTable {
     /// Applies one store effect.
     pub fn apply(&mut self, effect: &Effect) {
         match effect {
-            Effect::Node(node) => self.put_node(node),
-            Effect::Task(task) => self.put_task(task),
+            Effect::Put(Stored::Node(node)) => self.put_node(node),
+            Effect::Put(Stored::Task(task)) => self.put_task(task),
             Effect::Remove(ObjectId::Node(id)) => self.remove_node(*id),
             Effect::Remove(ObjectId::Task(id)) => self.release_task(*id),
             Effect::Remove(ObjectId::Service(id)) => {
                 self.failures.retain(|(service, _), _| service != id);
             }
-            Effect::Cluster(_)
-            | Effect::Network(_)
-            | Effect::Service(_)
-            | Effect::Secret(_)
-            | Effect::Config(_)
-            | Effect::Resource(_)
-            | Effect::Remove(
-                ObjectId::Cluster(_)
-                | ObjectId::Network(_)
-                | ObjectId::Secret(_)
-                | ObjectId::Config(_)
-                | ObjectId::Resource(_),
-            ) => {}
+            Effect::Put(_) | Effect::Remove(_) => {}
         }
     }
 

@@ -48,23 +48,7 @@ pub struct Applied {
 /// A completed write, including the object's version and timestamps.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// The cluster was written.
-    Cluster(Arc<Cluster>),
-    /// A node was written.
-    Node(Arc<Node>),
-    /// A network was written.
-    Network(Arc<Network>),
-    /// A service was written.
-    Service(Arc<Service>),
-    /// A task was written.
-    Task(Arc<Task>),
-    /// A secret was written.
-    Secret(Arc<Secret>),
-    /// A config was written.
-    Config(Arc<Config>),
-    /// A resource was written.
-    Resource(Arc<Resource>),
-    /// An object was removed.
+    Put(Stored),
     Remove(ObjectId),
 }
 
@@ -73,24 +57,9 @@ impl Effect {
     #[must_use]
     pub fn task(&self) -> Option<(TaskId, Option<&Arc<Task>>)> {
         match self {
-            Self::Task(task) => Some((task.id, Some(task))),
+            Self::Put(Stored::Task(task)) => Some((task.id, Some(task))),
             Self::Remove(ObjectId::Task(id)) => Some((*id, None)),
-            Self::Cluster(_)
-            | Self::Node(_)
-            | Self::Network(_)
-            | Self::Service(_)
-            | Self::Secret(_)
-            | Self::Config(_)
-            | Self::Resource(_)
-            | Self::Remove(
-                ObjectId::Cluster(_)
-                | ObjectId::Node(_)
-                | ObjectId::Network(_)
-                | ObjectId::Service(_)
-                | ObjectId::Secret(_)
-                | ObjectId::Config(_)
-                | ObjectId::Resource(_),
-            ) => None,
+            Self::Put(_) | Self::Remove(_) => None,
         }
     }
 }
@@ -145,67 +114,71 @@ impl Store {
         let mut before = Vec::with_capacity(entry.changes.len());
         for change in &entry.changes {
             let effect = match change {
-                Change::Put(object) => self.stamp_meta(index, entry.time, object.clone()),
+                Change::Put(object) => {
+                    Effect::Put(self.stamp_meta(index, entry.time, object.clone()))
+                }
                 Change::Remove(id) => Effect::Remove(*id),
             };
-            before.push(self.write(&effect));
+            before.push(match &effect {
+                Effect::Put(object) => self.put(object),
+                Effect::Remove(id) => self.remove_object(*id),
+            });
             effects.push(effect);
         }
         Applied { result, effects, before }
     }
 
     /// Sets the object's version and timestamps.
-    fn stamp_meta(&self, index: u64, time: Wall, mut object: Object) -> Effect {
+    fn stamp_meta(&self, index: u64, time: Wall, mut object: Object) -> Stored {
         let id = object.id();
         let created = self.get(id).map_or(time, |old| old.meta().created);
         *object.meta_mut() = Meta { version: index, created, updated: time };
         match object {
-            Object::Cluster(cluster) => Effect::Cluster(Arc::from(cluster)),
-            Object::Node(node) => Effect::Node(Arc::from(node)),
-            Object::Network(network) => Effect::Network(Arc::from(network)),
-            Object::Service(service) => Effect::Service(Arc::from(service)),
-            Object::Task(task) => Effect::Task(Arc::from(task)),
-            Object::Secret(secret) => Effect::Secret(Arc::from(secret)),
-            Object::Config(config) => Effect::Config(Arc::from(config)),
-            Object::Resource(resource) => Effect::Resource(Arc::from(resource)),
+            Object::Cluster(cluster) => Stored::Cluster(Arc::from(cluster)),
+            Object::Node(node) => Stored::Node(Arc::from(node)),
+            Object::Network(network) => Stored::Network(Arc::from(network)),
+            Object::Service(service) => Stored::Service(Arc::from(service)),
+            Object::Task(task) => Stored::Task(Arc::from(task)),
+            Object::Secret(secret) => Stored::Secret(Arc::from(secret)),
+            Object::Config(config) => Stored::Config(Arc::from(config)),
+            Object::Resource(resource) => Stored::Resource(Arc::from(resource)),
         }
     }
 
     /// Performs one write, updates the indexes and returns the previous value.
-    pub(super) fn write(&mut self, effect: &Effect) -> Option<Stored> {
-        match effect {
-            Effect::Cluster(cluster) => {
+    pub(super) fn put(&mut self, object: &Stored) -> Option<Stored> {
+        match object {
+            Stored::Cluster(cluster) => {
                 self.cluster.replace(Arc::clone(cluster)).map(Stored::Cluster)
             }
-            Effect::Node(node) => self.nodes.insert(node.id, Arc::clone(node)).map(Stored::Node),
-            Effect::Network(network) => {
+            Stored::Node(node) => self.nodes.insert(node.id, Arc::clone(node)).map(Stored::Node),
+            Stored::Network(network) => {
                 let old = self.remove_network(network.id);
                 self.indexes.network_names.insert(network.name.clone(), network.id);
                 self.networks.insert(network.id, Arc::clone(network));
                 old
             }
-            Effect::Service(service) => self.write_service(service),
-            Effect::Task(task) => self.write_task(task),
-            Effect::Secret(secret) => {
+            Stored::Service(service) => self.write_service(service),
+            Stored::Task(task) => self.write_task(task),
+            Stored::Secret(secret) => {
                 let old = self.remove_secret(secret.id);
                 self.indexes.secret_names.insert(secret.name.clone(), secret.id);
                 self.secrets.insert(secret.id, Arc::clone(secret));
                 old
             }
-            Effect::Config(config) => {
+            Stored::Config(config) => {
                 let old = self.remove_config(config.id);
                 self.indexes.config_names.insert(config.name.clone(), config.id);
                 self.configs.insert(config.id, Arc::clone(config));
                 old
             }
-            Effect::Resource(resource) => {
+            Stored::Resource(resource) => {
                 let old = self.remove_resource(resource.id);
                 let key = (resource.kind.clone(), resource.name.clone());
                 self.indexes.resource_names.insert(key, resource.id);
                 self.resources.insert(resource.id, Arc::clone(resource));
                 old
             }
-            Effect::Remove(id) => self.remove_object(*id),
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ApplyResult, Effect, Store};
+use super::{ApplyResult, Store, Stored};
 use crate::base::id::RequestId;
 use crate::logic::codec::{self, CodecError, STORE_SNAPSHOT, STORE_SNAPSHOT_BYTES_MAX};
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
@@ -78,17 +78,17 @@ impl Store {
         let snapshot: Snapshot =
             codec::decode(STORE_SNAPSHOT, bytes, limit).map_err(SnapshotError::Decode)?;
         let mut store = Self { index: snapshot.index, ..Self::default() };
-        let cluster = snapshot.cluster.into_iter().map(Effect::Cluster);
-        let nodes = snapshot.nodes.into_iter().map(Effect::Node);
-        let networks = snapshot.networks.into_iter().map(Effect::Network);
-        let services = snapshot.services.into_iter().map(Effect::Service);
-        let tasks = snapshot.tasks.into_iter().map(Effect::Task);
-        let secrets = snapshot.secrets.into_iter().map(Effect::Secret);
-        let configs = snapshot.configs.into_iter().map(Effect::Config);
-        let resources = snapshot.resources.into_iter().map(Effect::Resource);
+        let cluster = snapshot.cluster.into_iter().map(Stored::Cluster);
+        let nodes = snapshot.nodes.into_iter().map(Stored::Node);
+        let networks = snapshot.networks.into_iter().map(Stored::Network);
+        let services = snapshot.services.into_iter().map(Stored::Service);
+        let tasks = snapshot.tasks.into_iter().map(Stored::Task);
+        let secrets = snapshot.secrets.into_iter().map(Stored::Secret);
+        let configs = snapshot.configs.into_iter().map(Stored::Config);
+        let resources = snapshot.resources.into_iter().map(Stored::Resource);
         let first = cluster.chain(nodes).chain(networks).chain(services).chain(tasks);
-        for effect in first.chain(secrets).chain(configs).chain(resources) {
-            store.write(&effect);
+        for object in first.chain(secrets).chain(configs).chain(resources) {
+            store.put(&object);
         }
         for (request, result) in snapshot.results {
             store.results.insert(request, result);

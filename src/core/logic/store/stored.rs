@@ -81,14 +81,7 @@ impl Effect {
     #[must_use]
     pub fn stored(&self) -> Option<Stored> {
         match self {
-            Self::Cluster(cluster) => Some(Stored::Cluster(Arc::clone(cluster))),
-            Self::Node(node) => Some(Stored::Node(Arc::clone(node))),
-            Self::Network(network) => Some(Stored::Network(Arc::clone(network))),
-            Self::Service(service) => Some(Stored::Service(Arc::clone(service))),
-            Self::Task(task) => Some(Stored::Task(Arc::clone(task))),
-            Self::Secret(secret) => Some(Stored::Secret(Arc::clone(secret))),
-            Self::Config(config) => Some(Stored::Config(Arc::clone(config))),
-            Self::Resource(resource) => Some(Stored::Resource(Arc::clone(resource))),
+            Self::Put(object) => Some(object.clone()),
             Self::Remove(_) => None,
         }
     }

@@ -11,7 +11,7 @@ use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::fixture;
-use crate::logic::store::{Effect, Store};
+use crate::logic::store::{Effect, Store, Stored};
 use crate::model::node::{Availability, Node, NodeState, Platform};
 use crate::model::object::Object;
 use crate::model::resource::Generic;
@@ -69,7 +69,7 @@ impl Harness {
     pub(super) fn nodes(&self) -> NodeTable {
         let mut nodes = NodeTable::new(&self.store, &self.states);
         for task in &self.tasks {
-            nodes.apply(&Effect::Task(Arc::new(task.clone())));
+            nodes.apply(&Effect::Put(Stored::Task(Arc::new(task.clone()))));
         }
         nodes
     }

@@ -8,7 +8,7 @@ use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::fixture;
 use crate::logic::scheduler::{FAILURES_MAX, FAILURES_WINDOW, NodeTable, Overlay};
-use crate::logic::store::Effect;
+use crate::logic::store::{Effect, Stored};
 use crate::model::node::{Availability, Node};
 use crate::model::task::{Task, TaskState};
 
@@ -126,7 +126,7 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
         for id in 0..count {
             let mut task = failed(id, 1, NOW);
             change(&mut task);
-            nodes.apply(&Effect::Task(Arc::new(task)));
+            nodes.apply(&Effect::Put(Stored::Task(Arc::new(task))));
         }
     };
     let table = |count, change| {
@@ -157,7 +157,7 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
     for id in 0..count - 1 {
         let mut later = failed(id, 1, NOW);
         later.addresses.clear();
-        nodes.apply(&Effect::Task(Arc::new(later)));
+        nodes.apply(&Effect::Put(Stored::Task(Arc::new(later))));
     }
     assert_eq!(choose(&nodes, NOW), Ok(1), "rewriting a failed task does not count again");
     let nodes = table(count, |_| {});
@@ -168,7 +168,7 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
     let mut nodes = table(count, |_| {});
     let mut drained = node(2);
     drained.spec.availability = Availability::Drain;
-    nodes.apply(&Effect::Node(Arc::new(drained)));
+    nodes.apply(&Effect::Put(Stored::Node(Arc::new(drained))));
     assert_eq!(choose(&nodes, NOW), Ok(1));
 }
 
