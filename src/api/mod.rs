@@ -136,9 +136,8 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
     let (stop, stopped) = async_channel::bounded(1);
     let (thread_api, limits, path) = (Arc::clone(&api), config.limits, config.internal);
     let front = spawn_thread("api-front", move || {
-        if let Err(error) = front::run(listeners, path, limits, thread_api, &stopped) {
-            log::error!("the API listener exited: {error}");
-        }
+        let result = front::run(listeners, path, limits, thread_api, &stopped);
+        log_err!(error, result, "the API listener exited");
     })?;
     Ok(ApiHandle { stop, api, front, socket: config.socket })
 }

@@ -184,9 +184,8 @@ fn bind_metrics(options: &Options) -> Result<Option<TcpListener>, Fatal> {
 /// it.
 fn update_systemd_unit(data_root: PathBuf) {
     let renew = move || {
-        if let Err(err) = install::systemd::update_units(&data_root) {
-            log_chain!(warn, err, "cannot update the daemon's systemd unit");
-        }
+        let result = install::systemd::update_units(&data_root);
+        log_err_chain!(warn, result, "cannot update the daemon's systemd unit");
     };
     if install::systemd::is_booted()
         && let Err(err) = std::thread::Builder::new().name("units".to_owned()).spawn(renew)

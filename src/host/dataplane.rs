@@ -321,9 +321,8 @@ impl Dataplane {
             Ok(Err(e)) => Err(run(e)),
             Err(_) => {
                 let pid = Pid::from_raw(i32::try_from(pid).unwrap_or(i32::MAX));
-                if let Err(errno) = kill(pid, Signal::SIGKILL) {
-                    log::warn!("cannot kill a proxy that hangs at startup: {errno}");
-                }
+                let result = kill(pid, Signal::SIGKILL);
+                log_err!(warn, result, "cannot kill a proxy that hangs at startup");
                 Err(DataplaneError::StartTimeout(config.timeout))
             }
         }

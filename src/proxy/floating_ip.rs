@@ -198,9 +198,8 @@ impl Member {
             match output {
                 Output::Send { to, kind } => {
                     // The election tolerates lost packets.
-                    if let Err(errno) = self.socket.send(to, kind, rank) {
-                        log::debug!("cannot send an ARP packet on {name}: {errno}");
-                    }
+                    let result = self.socket.send(to, kind, rank);
+                    log_err!(debug, result, "cannot send an ARP packet on {name}");
                 }
                 Output::AddAddress => {
                     netlink::Socket::open()?.add_floating_ip(link, self.address, LIFETIME_SECS)?;

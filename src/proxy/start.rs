@@ -253,9 +253,8 @@ fn serve(args: &Args, ready: impl FnOnce()) -> Result<(), StartError> {
     for path in &args.cgroup {
         std::fs::write(path, "0").map_err(file_error(path))?;
     }
-    if let Err(e) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
-        log::debug!("cannot set oom_score_adj: {e}");
-    }
+    let result = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ);
+    log_err!(debug, result, "cannot set oom_score_adj");
     let mut cx =
         Context::new(raise_limits(args)?).map_err(syscall_error("create an epoll instance"))?;
     let redirect = Redirect::new(&mut cx, args.data_root.as_deref().map(Names::new));

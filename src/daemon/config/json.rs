@@ -42,7 +42,7 @@ pub(super) struct Problem {
 
 /// Parses a document. Returns `None` if it has only white space.
 pub(super) fn parse(text: &str) -> Result<Option<Node>, Problem> {
-    let error = match serde_json::from_str::<serde_json::Value>(text) {
+    let error = match serde_json::from_slice::<serde_json::Value>(text.as_bytes()) {
         Err(error) if !text.trim_ascii().is_empty() => error,
         _ => return Cursor { rest: text, line: 1, key: String::new() }.node(""),
     };
@@ -91,7 +91,8 @@ impl<'a> Cursor<'a> {
     fn token(&mut self) -> &'a str {
         let text = self.rest.trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
         self.line += self.rest[..self.rest.len() - text.len()].matches('\n').count();
-        let mut scalars = serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>();
+        let mut scalars =
+            serde_json::Deserializer::from_slice(text.as_bytes()).into_iter::<serde_json::Value>();
         let length = match text.bytes().next() {
             Some(b'{' | b'}' | b'[' | b']') => 1,
             _ if matches!(scalars.next(), Some(Ok(_))) => scalars.byte_offset(),
@@ -113,7 +114,7 @@ impl<'a> Cursor<'a> {
                 }
                 Value::List(items)
             }
-            _ => match serde_json::from_str(token) {
+            _ => match serde_json::from_slice(token.as_bytes()) {
                 Ok(serde_json::Value::Null) => Value::Null,
                 Ok(serde_json::Value::Bool(value)) => Value::Bool(value),
                 Ok(serde_json::Value::String(text)) => Value::Text(text),

@@ -68,9 +68,8 @@ impl HostSettings {
     ) -> io::Result<WatchGuard> {
         let (stop, stopped) = bounded(1);
         let run = move || {
-            if let Err(err) = self.run(&stopped, &on_network_change) {
-                log::warn!("running tasks do not follow the node's name servers and MTU: {err}");
-            }
+            let result = self.run(&stopped, &on_network_change);
+            log_err!(warn, result, "running tasks do not follow the node's name servers and MTU");
         };
         std::thread::Builder::new().name("host-settings".to_owned()).spawn(run)?;
         Ok(WatchGuard { _stop: stop })
@@ -134,9 +133,8 @@ impl HostSettings {
     pub(super) fn update_files(&self, task: &Task, networks: &[Network]) {
         let _lock = self.files_lock.lock();
         let update = |name: &str, text: String| {
-            if let Err(err) = self.runtime.update_etc_file(task.id, name, &text) {
-                log::warn!("cannot update /etc/{name} of task {}: {err}", task.id);
-            }
+            let result = self.runtime.update_etc_file(task.id, name, &text);
+            log_err!(warn, result, "cannot update /etc/{name} of task {}", task.id);
         };
         update("resolv.conf", resolv_conf(task, networks, self.net.names().gateway));
         if task.spec.uses_host_network() {

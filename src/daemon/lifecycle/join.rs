@@ -123,9 +123,8 @@ impl Host {
         let verified = issued.credentials.verified().identity;
         let node_identity = Identity::new(verified.node, verified.cluster, advertise, listen);
         if let Err(failure) = self.persist_join(&node_identity, &issued) {
-            if let Err(err) = node_files::remove(&self.data) {
-                log_chain!(warn, err, "cannot remove node credentials after a failed join");
-            }
+            let result = node_files::remove(&self.data);
+            log_err_chain!(warn, result, "cannot remove node credentials after a failed join");
             withdraw(&issued.credentials, &issued.managers).await;
             return Err(failure);
         }

@@ -138,9 +138,8 @@ impl Files {
                     // Not fatal: the log is also cleared before the next one is created.
                     log::warn!("{}", error_chain::format(&err));
                 }
-                if let Err(err) = self.vault.disable_after_demotion() {
-                    log_chain!(error, err, "cannot store this node's keys unlocked");
-                }
+                let result = self.vault.disable_after_demotion();
+                log_err_chain!(error, result, "cannot store this node's keys unlocked");
                 (StorageResult::LogDeleted, None)
             }
             StorageJob::Reseal { version, key } => {

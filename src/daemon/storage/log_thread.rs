@@ -190,9 +190,8 @@ fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Sink<LogEven
             LogRequest::Snapshot(snapshot) => vec![writer.save(&snapshot)],
             LogRequest::FeatureLevel(level) => {
                 writer.wal.set_feature_level(level);
-                if let Err(err) = stored_level::record(dir, level) {
-                    log_chain!(warn, err, "cannot record the feature level");
-                }
+                let result = stored_level::record(dir, level);
+                log_err_chain!(warn, result, "cannot record the feature level");
                 Vec::new()
             }
             LogRequest::Resume => {

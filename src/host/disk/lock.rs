@@ -65,9 +65,8 @@ impl RootLock {
         };
         let pid_text = format!("{}\n", std::process::id());
         // The PID is informational; a full disk must not prevent startup.
-        if let Err(error) = lock.set_len(0).and_then(|()| lock.write_all(pid_text.as_bytes())) {
-            log::warn!("cannot write the process id to {}: {error}", path.display());
-        }
+        let result = lock.set_len(0).and_then(|()| lock.write_all(pid_text.as_bytes()));
+        log_err!(warn, result, "cannot write the process id to {}", path.display());
         Ok(Self { _file: lock })
     }
 }

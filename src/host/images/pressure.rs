@@ -113,9 +113,8 @@ impl Inner {
     /// Records that an image is used now. The time is not synced, since it only orders removals.
     pub(super) fn mark_used(&self, id: &Digest) {
         let record = File::open(self.record_path(id));
-        if let Err(error) = record.and_then(|file| file.set_modified(SystemTime::now())) {
-            log::debug!("cannot record the use of image {}: {error}", id.short());
-        }
+        let result = record.and_then(|file| file.set_modified(SystemTime::now()));
+        log_err!(debug, result, "cannot record the use of image {}", id.short());
     }
 
     fn record_path(&self, id: &Digest) -> PathBuf {

@@ -65,11 +65,8 @@ impl Query {
     pub(super) fn send(&self) {
         for (socket, group) in &self.sockets {
             let kind = if group.is_ipv4() { A } else { AAAA };
-            if let Err(err) =
-                socket.send_to(&message::encode_query(self.id, &self.name, kind), group)
-            {
-                log::debug!("cannot send an mDNS query to {group}: {err}");
-            }
+            let result = socket.send_to(&message::encode_query(self.id, &self.name, kind), group);
+            log_err!(debug, result, "cannot send an mDNS query to {group}");
         }
     }
 

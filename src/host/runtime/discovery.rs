@@ -290,9 +290,8 @@ pub(super) fn clear_previous_boot(config: &RuntimeConfig) -> Result<(), RuntimeE
         for point in
             std::fs::read_dir(config.exec_root.join("volumes")).into_iter().flatten().flatten()
         {
-            if let Err(err) = std::fs::remove_dir(point.path()) {
-                log::warn!("cannot remove the mount point {:?}: {err}", point.path());
-            }
+            let result = std::fs::remove_dir(point.path());
+            log_err!(warn, result, "cannot remove the mount point {:?}", point.path());
         }
         let runc = config.exec_root.join("runc");
         remove_tree(&runc).context("remove", &runc)?;

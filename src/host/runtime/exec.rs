@@ -386,9 +386,8 @@ impl ExitHandle {
     /// Detaches the process, so that it keeps running after this handle is dropped.
     pub(crate) fn detach(&self) {
         let mut control = self.control.get_ref();
-        if let Err(err) = control.write_all(&[DETACH]) {
-            log::debug!("cannot detach an exec process that has exited: {err}");
-        }
+        let result = control.write_all(&[DETACH]);
+        log_err!(debug, result, "cannot detach an exec process that has exited");
     }
 }
 

@@ -139,9 +139,8 @@ impl Runtime {
     /// # Errors
     /// As [`stop`](Self::stop).
     pub fn stop_for_shutdown(&self, task: TaskId) -> Result<bool, RuntimeError> {
-        if let Err(err) = std::fs::write(self.paths(task).shutdown_marker(), "") {
-            log::warn!("task {task} may count as exited after the next boot: {err}");
-        }
+        let result = std::fs::write(self.paths(task).shutdown_marker(), "");
+        log_err!(warn, result, "task {task} may count as exited after the next boot");
         self.stop(task)
     }
 

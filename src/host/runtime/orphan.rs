@@ -60,9 +60,8 @@ impl Orphan {
         self.stop_first_process();
         // In the node's PID namespace, the other processes outlive the first one.
         let id = self.task.to_string();
-        if let Err(err) = Cgroups::detect(&self.cgroup_parent).and_then(|it| it.kill(&id)) {
-            log_chain!(warn, err, "task {id}");
-        }
+        let result = Cgroups::detect(&self.cgroup_parent).and_then(|it| it.kill(&id));
+        log_err_chain!(warn, result, "task {id}");
     }
 
     fn stop_first_process(&self) {

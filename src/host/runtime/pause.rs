@@ -268,8 +268,7 @@ impl Watchdog {
 impl Drop for Watchdog {
     fn drop(&mut self) {
         // `wait` closes the input, so the kill must come first.
-        if let Err(err) = self.0.kill().and_then(|()| self.0.wait()) {
-            log::warn!("cannot stop the watchdog of a paused container: {err}");
-        }
+        let result = self.0.kill().and_then(|()| self.0.wait());
+        log_err!(warn, result, "cannot stop the watchdog of a paused container");
     }
 }

@@ -134,9 +134,8 @@ impl Control {
             if self.connections.len() >= CONNECTIONS_MAX {
                 self.refused += 1;
                 let busy = Refused { reason: RefusalReason::Busy, version: cx.routes.version() };
-                if let Err(e) = channel.try_send(&Message::Refused(busy), &[]) {
-                    log::debug!("control connection: {e}");
-                }
+                let result = channel.try_send(&Message::Refused(busy), &[]);
+                log_err!(debug, result, "control connection");
                 continue;
             }
             let (table_parts, outbox) = (Reassembler::default(), VecDeque::new());
@@ -216,9 +215,8 @@ impl Control {
             Message::Shutdown(shutdown) => {
                 self.respond(key, Message::Exiting);
                 for predecessor in &self.predecessors {
-                    if let Err(e) = predecessor.try_send(&Message::Shutdown(shutdown), &[]) {
-                        log::debug!("cannot shut down a previous proxy: {e}");
-                    }
+                    let result = predecessor.try_send(&Message::Shutdown(shutdown), &[]);
+                    log_err!(debug, result, "cannot shut down a previous proxy");
                 }
                 return Some(if shutdown.drain { Command::Drain } else { Command::Stop });
             }

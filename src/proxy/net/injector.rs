@@ -50,9 +50,8 @@ impl Injector {
             return;
         };
         let to = SockaddrIn::from(syn.to);
-        if let Err(errno) = sendto(socket.as_raw_fd(), &rebuilt, &to, MsgFlags::MSG_DONTWAIT) {
-            log::debug!("cannot reinject a SYN to {to}: {errno}");
-        }
+        let result = sendto(socket.as_raw_fd(), &rebuilt, &to, MsgFlags::MSG_DONTWAIT);
+        log_err!(debug, result, "cannot reinject a SYN to {to}");
     }
 
     /// Responds to a SYN with a reset.

@@ -222,9 +222,8 @@ pub(crate) fn pair() -> nix::Result<(OwnedFd, OwnedFd)> {
 /// datagrams that a tunnel delivers before it yields.
 pub(crate) fn datagram_pair() -> nix::Result<(OwnedFd, OwnedFd)> {
     let (session_end, flow_end) = pair()?;
-    if let Err(errno) = setsockopt(&flow_end, sockopt::SndBufForce, &DATAGRAM_BUFFER_BYTES) {
-        log::debug!("cannot enlarge the buffer of a UDP session: {errno}");
-    }
+    let result = setsockopt(&flow_end, sockopt::SndBufForce, &DATAGRAM_BUFFER_BYTES);
+    log_err!(debug, result, "cannot enlarge the buffer of a UDP session");
     Ok((session_end, flow_end))
 }
 
@@ -266,9 +265,8 @@ fn bind_transparent(fd: BorrowedFd<'_>, address: Ipv4Addr) -> nix::Result<()> {
 /// Closes a connection so that the peer sees a reset.
 pub(crate) fn reset(fd: OwnedFd) {
     let linger = libc::linger { l_onoff: 1, l_linger: 0 };
-    if let Err(errno) = setsockopt(&fd, sockopt::Linger, &linger) {
-        log::debug!("cannot set SO_LINGER to reset a connection: {errno}");
-    }
+    let result = setsockopt(&fd, sockopt::Linger, &linger);
+    log_err!(debug, result, "cannot set SO_LINGER to reset a connection");
 }
 
 /// Bytes that the peer has not yet acknowledged.

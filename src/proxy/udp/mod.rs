@@ -266,9 +266,8 @@ impl Udp {
             cx.routes.record_success(session.target, session.slot);
         }
         if let Transport::Incoming { socket, .. } = &session.transport {
-            if let Err(errno) = send(socket.as_raw_fd(), datagram, MsgFlags::MSG_NOSIGNAL) {
-                log::debug!("cannot respond to {}: {errno}", session.origin.client);
-            }
+            let result = send(socket.as_raw_fd(), datagram, MsgFlags::MSG_NOSIGNAL);
+            log_err!(debug, result, "cannot respond to {}", session.origin.client);
         } else if let Some((client, destination)) = session.redirected_endpoints() {
             // The peer has now written to this task's own address, so the task's next datagram must
             // not return through a session for a virtual IP.

@@ -11,9 +11,8 @@ impl ActionRunner {
     /// earlier release started it, or if it was one of several replicas.
     pub(super) fn adopt_image_volumes(&self, task: &Task, image: &str) {
         for mount in self.image_mounts(task, image) {
-            if let Err(err) = self.runtime.adopt_volume(task.id, &mount) {
-                log_chain!(error, err, "task {} may lose {}", task.id, mount.target);
-            }
+            let result = self.runtime.adopt_volume(task.id, &mount);
+            log_err_chain!(error, result, "task {} may lose {}", task.id, mount.target);
         }
     }
 

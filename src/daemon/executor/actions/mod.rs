@@ -212,9 +212,8 @@ impl ActionRunner {
     /// Extends the lease that shims enforce on containers that must not run twice.
     pub(crate) fn renew_lease(&self, until: Option<Time>) {
         let until = until.map(|until| self.clock.since_boot(until));
-        if let Err(err) = self.runtime.renew_lease(until) {
-            log_chain!(error, err, "tasks with on-disconnect=stop will stop");
-        }
+        let result = self.runtime.renew_lease(until);
+        log_err_chain!(error, result, "tasks with on-disconnect=stop will stop");
     }
 
     fn prepare(&self, task: TaskId, prepare: &Prepare) -> Result<Outcome, StepError> {
@@ -318,11 +317,8 @@ impl ActionRunner {
             return;
         }
         let servers = mesh::name_servers(prepare.container.dns.as_ref(), prepare.networks.iter());
-        if let Err(err) =
-            self.net.redirect_dns(net, servers.into_iter().find(Ipv4Addr::is_loopback))
-        {
-            log_chain!(warn, err, "task {} has no resolver on 127.0.0.11", net.task);
-        }
+        let result = self.net.redirect_dns(net, servers.into_iter().find(Ipv4Addr::is_loopback));
+        log_err_chain!(warn, result, "task {} has no resolver on 127.0.0.11", net.task);
     }
 
     /// Collects the inputs for creating the container.

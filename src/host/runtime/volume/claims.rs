@@ -221,9 +221,8 @@ impl Volumes {
         let found = self.reindex(name)?;
         let raised = self.claims.current.lock().claims.get(name).and_then(|it| it.raise(found));
         let Some(raised) = raised else { return Some(found) };
-        if let Err(err) = self.write_stamp(&self.root.join(name), raised) {
-            log_chain!(warn, err, "cannot store the generation of volume {name}");
-        }
+        let result = self.write_stamp(&self.root.join(name), raised);
+        log_err_chain!(warn, result, "cannot store the generation of volume {name}");
         self.reindex(name)
     }
 

@@ -82,9 +82,8 @@ impl Volumes {
 /// mounted on.
 pub(super) fn mark_default_root(volume_dir: &Path) {
     let data = volume_dir.join(DATA_DIR);
-    if let Err(err) = setxattr(&data, DEFAULT_ROOT_XATTR, b"1", XattrFlags::empty()) {
-        log::warn!("the root of an imported volume cannot take the image's owner and mode: {err}");
-    }
+    let result = setxattr(&data, DEFAULT_ROOT_XATTR, b"1", XattrFlags::empty());
+    log_err!(warn, result, "the root of an imported volume cannot take the image's owner and mode");
 }
 
 /// Gives a marked root the metadata of the image's directory, unless the user has chosen its own.

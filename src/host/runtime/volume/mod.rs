@@ -318,9 +318,8 @@ impl Volumes {
     /// because a hung server must not keep a task from ending.
     pub(super) fn release(&self, names: &[String]) {
         for name in names {
-            if let Err(err) = self.mounter.unmount_if_unused(name) {
-                log_chain!(warn, err, "cannot unmount volume {name}");
-            }
+            let result = self.mounter.unmount_if_unused(name);
+            log_err_chain!(warn, result, "cannot unmount volume {name}");
         }
     }
 

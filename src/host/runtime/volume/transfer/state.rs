@@ -219,9 +219,8 @@ impl Transfers {
         if let Err(err) = self.set(table, volume, state.clone()) {
             log_chain!(warn, err, "cannot persist the move of volume {volume}");
             // Without a state, a restarted daemon refuses to publish or remove the volume.
-            if let Err(err) = state_file::remove(&self.directory(volume).join(STATE_FILE)) {
-                log_chain!(warn, err, "cannot remove the outdated state");
-            }
+            let result = state_file::remove(&self.directory(volume).join(STATE_FILE));
+            log_err_chain!(warn, result, "cannot remove the outdated state");
             table.states.insert(volume.to_owned(), state);
         }
     }

@@ -102,9 +102,8 @@ fn forward(mut from: &UnixStream, mut to: &UnixStream) -> Result<(), String> {
     let mut reader = FrameReader::new(&mut from);
     loop {
         let message = reader.read().unwrap_or_else(|error| Message::Busy(error.to_string()));
-        if let Err(error) = write_frame(&mut to, &message, reader.data()) {
-            log::trace!("the other node has already responded: {error}");
-        }
+        let result = write_frame(&mut to, &message, reader.data());
+        log_err!(trace, result, "the other node has already responded");
         match message {
             Message::Done => return Ok(()),
             Message::Failed(reason) | Message::Busy(reason) => return Err(reason),
