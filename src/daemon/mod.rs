@@ -112,13 +112,10 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
     if let Some(level) = config.log_level {
         log::set_max_level(level);
     }
-    match serve(&config, start_api, start_metrics) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(fatal) => {
-            log::error!("{}", error_chain::format(&fatal));
-            ExitCode::FAILURE
-        }
-    }
+    let result = serve(&config, start_api, start_metrics);
+    let result = result.map_err(|fatal| log::error!("{}", error_chain::format(&fatal)));
+    log::logger().flush();
+    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> Result<(), Fatal> {
@@ -158,6 +155,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
     let lifecycle_loop =
         Lifecycle { host: &host, shared: &shared, events: &events, start_api: &mut start }
             .run(identity);
+    os::log::never_block();
     // Event loops avoid `smol::block_on`: it may poll the sockets itself, and the `async-io` thread
     // would wake up to ten times after each event to check for that.
     smol::future::block_on(smol::future::or(lifecycle_loop, install::notify::run_watchdog()))?;

@@ -2,8 +2,9 @@
 //! during task creation, corrupt files, a proxy that temporarily cannot start, and many writers on
 //! a full disk.
 
+use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -79,7 +80,7 @@ fn corrupt_task_record_is_rebuilt_and_container_keeps_running() {
         }
         node.start_daemon();
         assert_eq!(task_pid(&node.wait_running("web", 1)[0]), task_pid(&task), "{damage}");
-        assert!(node.daemon_log().contains("from the Raft log"), "{}", node.daemon_log());
+        node.wait_for_log("from the Raft log");
         assert!(std::fs::metadata(&record).is_ok_and(|meta| meta.len() > 100), "{damage}");
         assert!(node.get("127.0.0.1:8080").is_some());
     }
@@ -305,4 +306,29 @@ fn socket_group_can_access_only_the_socket() {
         let is_open = metadata.mode() & 0o007 != 0 && !entry.path().ends_with("tasks");
         assert!(!is_open || metadata.mode() & 0o002 == 0, "{:?}", entry.path());
     }
+}
+
+#[test]
+fn a_stalled_log_neither_stalls_the_event_loop_nor_loses_its_lines() {
+    let mut node = Node::swarm();
+    node.stop_daemon();
+    let path = node.dir.join("daemon.log");
+    std::fs::remove_file(&path).unwrap();
+    run_checked(node.command("mkfifo").arg(&path));
+    let mut options = std::fs::File::options();
+    options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK);
+    let mut pipe = options.open(&path).unwrap();
+    node.spawn_daemon(&[]);
+    std::fs::remove_file(&path).unwrap();
+    node.wait_ready();
+    node.ok(&["network", "create", "before"]);
+
+    while pipe.write(b".").is_ok() {}
+    node.ok(&["update", "--autolock=true"]);
+    node.ok(&["network", "create", "after"]);
+    let mut log = String::new();
+    node.wait("the line is written", || {
+        pipe.read_to_string(&mut log).unwrap_err();
+        log.contains("autolock is on").then_some(())
+    });
 }

@@ -195,6 +195,11 @@ impl Node {
         fs::read_to_string(self.dir.join("daemon.log")).unwrap_or_default()
     }
 
+    /// Waits until the log contains `text`, because the event loop's lines are written later.
+    pub(crate) fn wait_for_log(&self, text: &str) -> String {
+        self.wait(text, || Some(self.daemon_log()).filter(|log| log.contains(text)))
+    }
+
     /// Process id of the daemon (`nsenter` becomes the program it runs).
     pub(crate) fn daemon_pid(&self) -> i32 {
         i32::try_from(self.daemon.as_ref().expect("the daemon was started").id()).expect("pid")

@@ -3,8 +3,11 @@
 //! Under systemd a line starts with the journal priority `<N>` (`sd-daemon(3)`), and the journal
 //! adds the time. Otherwise it starts with an RFC 3339 time and the level. If stderr is a file, as
 //! for a detached daemon, it is rotated to `NAME.1` at [`FILE_BYTES_MAX`] so that logs cannot fill
-//! an SD card. Each thread writes its records synchronously. A line that cannot be written is lost.
+//! an SD card. A line that cannot be written is lost.
+//!
+//! A thread writes its records synchronously, unless it has called [`never_block`].
 
+use std::cell::Cell;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -24,8 +27,13 @@ pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
+/// Text that may wait for a stalled stderr. Further lines are dropped.
+const PENDING_BYTES_MAX: usize = 256 << 10;
+
 /// Variable that sets the level: `error`, `warn`, `info`, `debug` or `trace`.
 const LEVEL_VARIABLE: &str = "SKEP_LOG";
+
+thread_local!(static MAY_BLOCK: Cell<bool> = const { Cell::new(true) });
 
 /// Starts logging; a second call does nothing.
 pub(crate) fn init() {
@@ -33,11 +41,23 @@ pub(crate) fn init() {
     let level = configured.and_then(|text| text.parse().ok()).unwrap_or(LevelFilter::Info);
     let logger = Logger {
         journal: std::env::var("JOURNAL_STREAM").is_ok_and(|stream| is_journal(&stream)),
+        pending: Mutex::default(),
         is_file: Mutex::new(stderr_file().metadata().is_ok_and(|meta| meta.is_file())),
     };
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
         log::set_max_level(level);
     }
+}
+
+/// Lets the blocking pool write this thread's records, so that a stalled disk or journal cannot
+/// stall the thread. The process must flush the logger before it exits; a panic does so.
+pub(crate) fn never_block() {
+    MAY_BLOCK.set(false);
+    let print_panic = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        log::logger().flush();
+        print_panic(panic);
+    }));
 }
 
 /// Prints unformatted text, such as usage or version, to stderr or stdout.
@@ -52,7 +72,9 @@ pub(crate) fn print_plain(text: &str, error: bool) {
 
 struct Logger {
     journal: bool,
-    /// Whether stderr is a file. The lock also serialises rotation.
+    /// Lines that are not written yet. If there are any, a flush is on its way.
+    pending: Mutex<String>,
+    /// Whether stderr is a file. The lock also serialises writes and rotation.
     is_file: Mutex<bool>,
 }
 
@@ -67,17 +89,30 @@ impl Log for Logger {
             return;
         }
         let line = line(record, self.journal);
+        let mut pending = self.pending.lock();
+        let was_empty = pending.is_empty();
+        if pending.len() < PENDING_BYTES_MAX {
+            pending.push_str(&line);
+        }
+        drop(pending);
+        if MAY_BLOCK.get() {
+            self.flush();
+        } else if was_empty {
+            smol::unblock(|| log::logger().flush()).detach();
+        }
+    }
+
+    fn flush(&self) {
         let file = self.is_file.lock();
+        let lines = std::mem::take(&mut *self.pending.lock());
         // A failure to write to stderr cannot be reported anywhere.
-        if io::stderr().lock().write_all(line.as_bytes()).is_ok() && *file {
+        if io::stderr().lock().write_all(lines.as_bytes()).is_ok() && *file {
             let stderr = stderr_file();
             if stderr.metadata().is_ok_and(|meta| meta.len() > FILE_BYTES_MAX) {
                 drop(rotate(&stderr));
             }
         }
     }
-
-    fn flush(&self) {}
 }
 
 /// Formats a record as one line, with control characters escaped.

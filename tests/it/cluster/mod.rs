@@ -423,7 +423,7 @@ fn a_node_that_leaves_is_down_at_once() {
     second.ok(&["leave"]);
     assert!(!cluster.states(0).contains(&(address(1), "unknown".to_owned())));
     cluster.wait_state(0, 1, "down");
-    let log = first.daemon_log();
+    let log = first.wait_for_log("is Down");
     let (_, after) = log.rsplit_once("is Ready").expect("the node joined");
     assert!(after.contains("is Down") && !after.contains("is Unknown"), "{log}");
 }

@@ -191,7 +191,7 @@ fn secrets_reach_only_their_tasks_and_survive_a_reboot_unless_autolock_is_on() {
         node.wait(&reason, || {
             run(node, "node ps --local --no-trunc").contains(&reason).then_some(())
         });
-        assert!(node.daemon_log().contains(&reason));
+        node.wait_for_log(&reason);
     }
     crate::autolock::unlock_and_wait(manager, &key);
     check_files(worker);
