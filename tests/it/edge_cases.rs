@@ -324,11 +324,10 @@ fn a_stalled_log_neither_stalls_the_event_loop_nor_loses_its_lines() {
     node.ok(&["network", "create", "before"]);
 
     while pipe.write(b".").is_ok() {}
-    node.ok(&["update", "--autolock=true"]);
-    node.ok(&["network", "create", "after"]);
+    node.ok(&["system", "shutdown"]);
     let mut log = String::new();
     node.wait("the line is written", || {
         pipe.read_to_string(&mut log).unwrap_err();
-        log.contains("autolock is on").then_some(())
+        log.contains("the host is shutting down").then_some(())
     });
 }

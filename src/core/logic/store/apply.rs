@@ -7,13 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::{Lease, Slot, Store, Stored};
 use crate::base::id::{ConfigId, NetworkId, ResourceId, SecretId, ServiceId, TaskId};
 use crate::base::time::Wall;
-use crate::model::cluster::Cluster;
 use crate::model::entry::{Change, Entry, Precondition};
-use crate::model::network::Network;
-use crate::model::node::Node;
 use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::payload::{Config, Secret};
-use crate::model::resource::Resource;
 use crate::model::service::Service;
 use crate::model::task::{Address, Task};
 
@@ -119,10 +114,7 @@ impl Store {
                 }
                 Change::Remove(id) => Effect::Remove(*id),
             };
-            before.push(match &effect {
-                Effect::Put(object) => self.put(object),
-                Effect::Remove(id) => self.remove_object(*id),
-            });
+            before.push(self.write(&effect));
             effects.push(effect);
         }
         Applied { result, effects, before }
@@ -146,6 +138,13 @@ impl Store {
     }
 
     /// Performs one write, updates the indexes and returns the previous value.
+    fn write(&mut self, effect: &Effect) -> Option<Stored> {
+        match effect {
+            Effect::Put(object) => self.put(object),
+            Effect::Remove(id) => self.remove_object(*id),
+        }
+    }
+
     pub(super) fn put(&mut self, object: &Stored) -> Option<Stored> {
         match object {
             Stored::Cluster(cluster) => {
