@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::Context;
 use super::io::{CommandResult, Input, Output, SecurityOutput, StorageResult};
-use super::proposals::{self, Proposals, Purpose, Waiter};
+use super::proposals::{Proposals, Purpose, Waiter};
 use super::security::Security;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Time;
@@ -86,10 +86,12 @@ impl LocalManager {
                 self.submit(request, command, waiter, cx);
             }
             Input::Forwarded { from, request, command } => {
-                if self.state.store().node(from).is_some_and(|it| it.manager.is_some()) {
+                // A new manager forwards commands before it is a member of the Raft group.
+                let sender = self.state.store().node(from);
+                if sender.is_some_and(|it| it.manager.is_some() || it.spec.role == Role::Manager) {
                     self.submit(request, command, Waiter::Manager, cx);
                 } else {
-                    cx.out.push(proposals::refuse_non_manager(request));
+                    self.proposals.refuse_sender(request, cx.out);
                 }
             }
             // The other manager's leader hint is ignored.

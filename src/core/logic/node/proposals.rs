@@ -79,12 +79,19 @@ impl Proposals {
         waiter: Waiter,
         out: &mut Vec<Output>,
     ) -> Option<Input> {
+        self.pending.remove(&request);
         if self.pending.len() >= PENDING_MAX && !matches!(waiter, Waiter::Node(_)) {
             out.push(respond(request, Err(CommandError::Busy(BUSY.to_owned()))));
             return None;
         }
         self.pending.insert(request, waiter);
         Some(Input::Command { request, command })
+    }
+
+    /// Refuses a command from a node that is no manager. If the command is already pending, it may
+    /// still take effect, so the node gets its result instead.
+    pub(super) fn refuse_sender(&self, request: RequestId, out: &mut Vec<Output>) {
+        out.extend((!self.pending.contains_key(&request)).then(|| refuse_non_manager(request)));
     }
 
     /// Handles a command's result. Returns it if the node itself proposed the command.

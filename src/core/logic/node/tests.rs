@@ -213,6 +213,13 @@ fn only_a_manager_may_forward_a_command() {
 }
 
 #[test]
+fn a_pending_command_is_not_refused_when_it_is_repeated() {
+    let request = RequestId::new(1);
+    let forward = |from| Input::Forwarded { from, request, command: Command::Read };
+    assert_eq!(error(Test::resealing().step([ID, NodeId::new(2)].map(forward))), None);
+}
+
+#[test]
 fn assignments_wait_for_the_recovery_of_tasks_unless_the_queue_overflows() {
     let for_worker = |input| Input::Worker(queue::Input::Worker(input));
     let recovered = vec![Input::Worker(queue::Input::Recovered(Vec::new()))];
