@@ -341,6 +341,12 @@ impl Node {
         })
     }
 
+    fn describe_services(&self) -> String {
+        let ids = self.skep(&["service", "ls", "-q"]).out;
+        let ps: Vec<_> = ["service", "ps", "--no-trunc"].into_iter().chain(ids.lines()).collect();
+        self.skep(&["service", "ls"]).out + &self.skep(&ps).out
+    }
+
     /// Polls until `probe` returns `Some`.
     pub(crate) fn wait<T>(&self, description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -351,9 +357,8 @@ impl Node {
             }
             assert!(
                 Instant::now() < deadline,
-                "timed out waiting for: {description}\n{}\n{}",
-                self.skep(&["service", "ls"]).out,
-                self.daemon_log()
+                "timed out waiting for: {description}\n{}",
+                self.describe_services()
             );
             // Expensive probes run less often, which leaves CPU for the daemons.
             std::thread::sleep((3 * probe_start.elapsed()).clamp(POLL_MIN, POLL_MAX));
@@ -388,7 +393,10 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--- daemon log of {}\n{}", self.netns, self.daemon_log());
+            // A report that is cut short must still show the end of the log.
+            let log = self.daemon_log();
+            let start = log.rmatch_indices('\n').nth(60).map_or(0, |(at, _)| at + 1);
+            eprintln!("--- end of the daemon log of {}\n{}", self.netns, &log[start..]);
         }
         if !std::thread::panicking() {
             self.leave();

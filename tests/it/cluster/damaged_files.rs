@@ -103,10 +103,11 @@ const TABLE: &[Row] = &[
     ("images/blobs/*", BOTH, [Ignored; 3]),
     ("images/layers/*/layer", BOTH, [Ignored; 3]),
     ("images/layers/*/fs/*", BOTH, [TasksFail; 3]),
-    // The volume loses its labels.
+    // The volume loses its labels. This row also resets the backoff of the row above.
     ("volumes/*/about", BOTH, [Ignored; 3]),
-    ("volumes/*/stamp", BOTH, [TaskWaits; 3]),
     ("volumes/*/options", BOTH, [NeedsOptions; 3]),
+    // The row above must leave no claim on the tmpfs volume, whose stamp is damaged too.
+    ("volumes/*/stamp", BOTH, [TaskWaits; 3]),
     // skep does not verify what a service stores. This row damages a file other than the page.
     ("volumes/*/_data/other", BOTH, [Ignored; 3]),
 ];
@@ -225,8 +226,9 @@ impl Fixture {
         run(manager, "network create back");
         let create = format!(
             "service create -d --no-resolve-image --name web -p 8080:80 --secret key --network back \
-             --stop-signal KILL --restart-delay 100ms --mount src=data,dst=/data \
-             --mount dst=/anonymous --mount src=scratch,dst=/scratch {IMAGE} sh -c"
+             --stop-signal KILL --restart-delay 100ms --update-monitor 1ms \
+             --mount src=data,dst=/data --mount dst=/anonymous --mount src=scratch,dst=/scratch \
+             {IMAGE} sh -c"
         );
         let script = "echo started; cat /data/index.html >/anonymous/index.html; \
                       test -s /run/secrets/key && exec httpd -f -h /data";
@@ -373,6 +375,9 @@ impl Fixture {
             self.wait_until_healthy();
             run(self.manager(), "service logs web");
         }
+        if outcome == NeedsOptions || pattern == "volumes/*/about" {
+            self.reset_backoff();
+        }
         if outcome == Rebuilt {
             let is_intact = |path: &PathBuf| {
                 let bytes = fs::read(path).unwrap_or_default();
@@ -382,6 +387,17 @@ impl Fixture {
             self.node().wait(&format!("{pattern} is rebuilt"), rebuilt);
         }
         self.power_off();
+    }
+
+    /// Replaces the task. Otherwise the restart delay would double with each failure of each case.
+    fn reset_backoff(&self) {
+        let running = || self.manager().wait_running("web", 1).remove(0)["ID"].clone();
+        let old = running();
+        run(self.manager(), "service update -d --no-resolve-image --force web");
+        self.manager().wait("the update completes", || {
+            let status = &self.manager().api("/services/web")["UpdateStatus"];
+            (status["State"] == "completed" && running() != old).then_some(())
+        });
     }
 
     /// Returns the shell command in the error with which the daemon exits.

@@ -1,7 +1,7 @@
 //! Ties the claims on each node to one copy of the volume ([`crate::model::volume_copy`]), and
 //! stops the tasks of a node that no longer has that copy.
 
-use super::{claiming_service, has_started, local_data, tasks_using};
+use super::{claiming_service, has_started, is_remote, local_data, tasks_using};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::logic::orchestrator::moves;
 use crate::logic::orchestrator::transaction::Transaction;
@@ -98,6 +98,9 @@ pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
         return;
     }
     let mut record = tx.volume(name);
+    // A remote volume looks local, and is claimed, while its options are lost. Placement ignores
+    // such a claim afterwards, so it must not stop tasks either.
+    record.claims.retain(|claim| !is_remote(tx, claim.node, name) || tx.move_of(name).is_some());
     let claims = record.claims.clone();
     // An aborted move returns the claims to the source's copy.
     let source = tx.move_of(name).map(|it| it.from);

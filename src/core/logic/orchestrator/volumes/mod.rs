@@ -5,7 +5,7 @@
 //! are independent of tasks, so they survive rollbacks, scaling to zero and recreating the service.
 //!
 //! **Invariant:** only the user drops a claim under which data may have been written, unless the
-//! service no longer refers to the volume and the user has removed it.
+//! service no longer refers to the volume and the user has removed it, or the volume is not local.
 //!
 //! A claim is provisional until its task starts, so a node that rejects the task does not keep the
 //! service. Claims are store resources, which the first release also reads, so they take effect
