@@ -52,7 +52,8 @@ pub(super) fn refill(tx: &mut Transaction<'_>) {
         // An update replaces an outdated task at its own pace.
         let was_stopped = |task: &Task| {
             let has_stopped =
-                matches!(task.status.state, TaskState::Shutdown | TaskState::Orphaned);
+                matches!(task.status.state, TaskState::Shutdown | TaskState::Orphaned)
+                    || (tx.is_lost(task) && !task.status.state.is_terminal());
             (has_stopped && !tx.is_outdated(task) && restart::may_reschedule(tx.service()))
                 || task.awaits_restart(tx.service())
         };
