@@ -11,7 +11,7 @@ use nix::sys::utsname::uname;
 use crate::base::collections::BTreeSet;
 use crate::daemon::options::Options;
 use crate::host::images;
-use crate::host::net::reachable_subnets;
+use crate::host::net::{reachable_subnets, reload_name_servers};
 use crate::host::os::device_events::is_host_device;
 use crate::host::runtime::Runtime;
 use crate::logic::manager::wire::DESCRIPTION_BYTES_MAX;
@@ -105,14 +105,20 @@ pub(super) fn current_description(
     description: &NodeDescription,
     runtime: &Runtime,
 ) -> NodeDescription {
+    reload_name_servers();
+    cached_description(description, runtime)
+}
+
+/// Like [`current_description`], but reads no disk.
+pub(super) fn cached_description(base: &NodeDescription, runtime: &Runtime) -> NodeDescription {
     let routes = reachable_subnets().unwrap_or_else(|err| {
         log_chain!(warn, err, "cannot read the host's routes");
-        description.routes.clone()
+        base.routes.clone()
     });
     let volumes = bounded_volumes(runtime.volumes().index().named());
     let (devices, removed_copies) =
         (devices(Path::new("/dev")), runtime.volumes().removed_copies());
-    NodeDescription { routes, devices, volumes, removed_copies, ..description.clone() }
+    NodeDescription { routes, devices, volumes, removed_copies, ..base.clone() }
 }
 
 /// The first [`NODE_VOLUMES_MAX`] volumes. Returns `None` if their names are too long, because a

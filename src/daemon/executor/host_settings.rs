@@ -18,8 +18,8 @@ use crate::base::sync::Mutex;
 use crate::daemon::host::Host;
 use crate::daemon::storage::records::{self, TaskRecord};
 use crate::host::disk::layout::DataRoot;
-use crate::host::net::Net;
 use crate::host::net::files::RESOLVED_FILE;
+use crate::host::net::{Net, reload_name_servers};
 use crate::host::netlink::AddressEvents;
 use crate::host::os::file_events::FileEvents;
 use crate::host::runtime::Runtime;
@@ -52,6 +52,7 @@ enum Change {
 
 impl HostSettings {
     pub(super) fn new(host: &Host) -> Self {
+        reload_name_servers();
         Self {
             data: host.data.clone(),
             runtime: Arc::clone(&host.runtime),
@@ -116,6 +117,7 @@ impl HostSettings {
     }
 
     fn update_all_files(&self) {
+        reload_name_servers();
         let tasks = records::task_ids(&self.data).inspect_err(|err| {
             log::warn!("cannot list the tasks to update their name servers: {err}");
         });

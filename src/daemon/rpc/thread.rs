@@ -65,6 +65,7 @@ pub(super) fn run(
     jobs: &Receiver<Job>,
     changes: Receiver<()>,
 ) {
+    crate::host::os::log::never_block();
     let executor = Rc::new(LocalExecutor::new());
     let tasks = Tasks(Rc::downgrade(&executor));
     tasks.spawn(server::accept(Arc::clone(shared), listener, tasks.clone()));

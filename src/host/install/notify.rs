@@ -73,7 +73,10 @@ fn send(socket: &OsStr, message: &str) -> io::Result<()> {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address).map(|_| ())
+    let sender = UnixDatagram::unbound()?;
+    // The event loop must not wait for a full queue, and repeats this message anyway.
+    sender.set_nonblocking(message.starts_with("WATCHDOG"))?;
+    sender.send_to_addr(message.as_bytes(), &address).map(|_| ())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::files::{RESOLVED_FILE, values};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result};
+use crate::base::sync::Mutex;
 use crate::host::netlink::{RouteKind, Socket};
 use crate::model::network::{Subnet, WIDE_PREFIX_MAX};
 use crate::model::node::ROUTES_MAX;
@@ -21,6 +22,22 @@ const LINK_LOCAL_PREFIX: u8 = 16;
 /// reported as this one block, so that the list does not change when a peer comes or goes.
 const SHARED_SPACE: Subnet = Subnet { base: Ipv4Addr::new(100, 64, 0, 0), prefix: 10 };
 
+static NAME_SERVERS: Mutex<Vec<Subnet>> = Mutex::new(Vec::new());
+
+/// Reads the name servers for [`reachable_subnets`], which must not wait for a disk.
+pub fn reload_name_servers() {
+    let servers = ["/etc/resolv.conf", RESOLVED_FILE].into_iter().flat_map(|path| {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        let servers = values(&text, "nameserver").filter_map(|field| field.parse::<IpAddr>().ok());
+        servers.collect::<Vec<_>>()
+    });
+    let servers = servers.filter_map(|server| match server {
+        IpAddr::V4(address) => Some(Subnet { base: address, prefix: 32 }),
+        IpAddr::V6(_) => None,
+    });
+    *NAME_SERVERS.lock() = servers.collect();
+}
+
 /// Returns the IPv4 networks that the host has routes to in any table, excluding skep's own, plus
 /// its name servers, which on a 10/8 LAN are often behind the router. The result is sorted. Nested
 /// blocks are dropped unless the enclosing block is wide (see `WIDE_PREFIX_MAX`). At most
@@ -34,20 +51,11 @@ pub fn reachable_subnets() -> Result<Vec<Subnet>> {
             && route.prefix >= PREFIX_MIN
             && !matches!(route.kind, RouteKind::Other)
     });
-    let servers = ["/etc/resolv.conf", RESOLVED_FILE].into_iter().flat_map(|path| {
-        let text = fs::read_to_string(path).unwrap_or_default();
-        let servers = values(&text, "nameserver").filter_map(|field| field.parse::<IpAddr>().ok());
-        servers.collect::<Vec<_>>()
-    });
-    let servers = servers.filter_map(|server| match server {
-        IpAddr::V4(address) => Some(Subnet { base: address, prefix: 32 }),
-        IpAddr::V6(_) => None,
-    });
     let routes = routes.map(|route| match route.prefix {
         32 if SHARED_SPACE.contains(route.destination) => SHARED_SPACE,
         prefix => Subnet { base: route.destination, prefix },
     });
-    Ok(merge_subnets(routes.chain(servers)))
+    Ok(merge_subnets(routes.chain(NAME_SERVERS.lock().clone())))
 }
 
 impl Net {

@@ -46,6 +46,11 @@ pub(crate) fn init() {
     };
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
         log::set_max_level(level);
+        let print_panic = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            log::logger().flush();
+            print_panic(panic);
+        }));
     }
 }
 
@@ -53,11 +58,6 @@ pub(crate) fn init() {
 /// stall the thread. The process must flush the logger before it exits; a panic does so.
 pub(crate) fn never_block() {
     MAY_BLOCK.set(false);
-    let print_panic = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        log::logger().flush();
-        print_panic(panic);
-    }));
 }
 
 /// Prints unformatted text, such as usage or version, to stderr or stdout.
