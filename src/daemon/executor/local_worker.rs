@@ -142,7 +142,10 @@ impl Executor {
             ExecutorEvent::RoutesApplied { generation, refused } => {
                 vec![Input::RoutesApplied { generation, refused }]
             }
-            ExecutorEvent::Recovered(tasks) => return vec![queue::Input::Recovered(tasks)],
+            ExecutorEvent::Recovered(tasks) => {
+                self.actions.is_recovering = false;
+                return vec![queue::Input::Recovered(tasks)];
+            }
         };
         inputs.into_iter().map(queue::Input::Worker).collect()
     }

@@ -39,6 +39,7 @@ pub(crate) struct ActionPool {
     probes: VecDeque<(TaskId, Probe)>,
     /// Tasks found without a record. They are left untouched until a leader sends its assignments.
     unrecorded: BTreeSet<TaskId>,
+    pub(super) is_recovering: bool,
 }
 
 impl ActionPool {
@@ -56,6 +57,7 @@ impl ActionPool {
             running_probes: 0,
             probes: VecDeque::new(),
             unrecorded,
+            is_recovering: false,
         }
     }
 
@@ -68,13 +70,14 @@ impl ActionPool {
         self.probes.clear();
     }
 
-    /// Whether no action or pull is running.
+    /// Whether no action, pull or recovery is running.
     pub(crate) fn is_idle(&self) -> bool {
-        self.lanes.is_idle()
+        self.lanes.is_idle() && !self.is_recovering
     }
 
     /// After [`Self::close`], records that an action or a pull has ended, and drops its result.
     pub(crate) fn discard(&mut self, event: &ExecutorEvent) {
+        self.is_recovering &= !matches!(event, ExecutorEvent::Recovered(_));
         if let ExecutorEvent::ActionFinished { task, .. }
         | ExecutorEvent::ImageMissing { task, .. } = event
         {
@@ -86,13 +89,16 @@ impl ActionPool {
 
     /// Resolves the tasks without a record: reports those that are assigned and removes the others.
     pub(crate) fn recover(&mut self, assignments: Box<Assignments>) {
+        self.is_recovering = true;
         let mut unrecorded = std::mem::take(&mut self.unrecorded);
         let (steps, events) = (Arc::clone(&self.steps), self.events.clone());
         smol::unblock(move || {
             let recovered = steps.recover_from_assignments(&unrecorded, &assignments);
             unrecorded.retain(|id| recovered.iter().all(|it| it.task.id != *id));
             if events.send_blocking(ExecutorEvent::Recovered(recovered)) {
-                unrecorded.into_iter().for_each(|task| steps.remove_orphan(task));
+                for (task, steps) in unrecorded.into_iter().zip(std::iter::repeat(steps)) {
+                    smol::unblock(move || steps.remove_orphan(task)).detach();
+                }
             }
         })
         .detach();
