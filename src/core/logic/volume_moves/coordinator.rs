@@ -88,7 +88,7 @@ impl Coordinator {
         self.phases.iter_mut().find(|it| it.record.id == id)
     }
 
-    /// Adopts the store's phases, and cancels the jobs of all others and of earlier terms.
+    /// Adopts the store's phases, and cancels the jobs of all others and of a lost leadership.
     fn follow_store(&mut self, now: Time, leader: Option<&Manager>, out: &mut Vec<Output>) {
         let seen = leader.map(|it| (it.raft().term(), it.store().index()));
         if seen == self.seen {
@@ -96,10 +96,13 @@ impl Coordinator {
         }
         let is_same_term = seen.map(|it| it.0) == self.seen.map(|it| it.0);
         self.is_reading &= is_same_term;
-        (self.seen, self.read_at) = (seen, Some(now));
+        // A sole voter starts a term after each failed write. It has not lost the leadership.
+        let is_retry = !is_same_term && seen.is_some() && self.seen.is_some();
+        let keeps_jobs = is_same_term || is_retry;
+        (self.seen, self.read_at) = (seen, Some(if is_retry { now + RETRY_DELAY } else { now }));
         let mut old = std::mem::take(&mut self.phases);
         for record in leader.map(|it| it.store().volume_moves()).unwrap_or_default() {
-            match old.iter().position(|it| is_same_term && it.is_for(&record)) {
+            match old.iter().position(|it| keeps_jobs && it.is_for(&record)) {
                 Some(index) => self.phases.push(old.swap_remove(index)),
                 None if record.phase.is_finished() => {}
                 None => self.phases.push(PhaseState::new(now, record)),
