@@ -86,13 +86,17 @@ impl World {
         let credentials = Credentials::issue(record, manager, role, it.clock.now(self.now).wall);
         let is_stale = record.is_stale(&credentials.certificate);
         assert!(!is_stale, "invariant_a_new_certificate_is_not_stale: {credentials:?}");
-        let is_member = manager.raft().members().contains(self.machines[caller.0].id);
-        assert!(
-            role == Role::Manager || !is_member,
-            "invariant_raft_members_stay_managers: {}",
-            caller.0
-        );
         self.respond(leader, caller, MachineEvent::Renewed(Box::new(credentials)));
+    }
+
+    /// A certificate may be due at any time, so this does not wait for a request.
+    pub(super) fn invariant_raft_members_stay_managers(&self) {
+        for (manager, _) in self.machines.iter().filter_map(|it| it.issuer()) {
+            for id in &manager.raft().members().voters {
+                let role = admission::renewal_role(manager, *id).ok();
+                assert_ne!(role, Some(Role::Worker), "invariant_raft_members_stay_managers: {id}");
+            }
+        }
     }
 
     /// Installs a renewed certificate.

@@ -491,6 +491,7 @@ impl World {
         it.seen_commit = index;
         it.log = it.log.split_off(&(index + 1));
         self.check_trust();
+        self.invariant_raft_members_stay_managers();
         self.track_published_moves();
         self.track_releases();
     }
