@@ -75,6 +75,8 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::Volume(_)
         | Route::ClusterVolumes
         | Route::VolumeMoves
+        | Route::Standbys
+        | Route::RestorePoints
         | Route::NotFound => Access::ReadOnly,
 
         Route::ArchiveGet(_)
@@ -83,6 +85,7 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::DataStatus
         | Route::VolumeRemove(_)
         | Route::VolumeTransfer
+        | Route::RestorePointCopy
         | Route::VolumeExport(_)
         | Route::VolumeImport(_)
         | Route::ContainerStart(_)
@@ -138,6 +141,10 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::VolumesPrune
         | Route::BindClaim
         | Route::VolumeRelease(_)
+        | Route::StandbyAdd
+        | Route::StandbyRemove(_)
+        | Route::StandbyPromote(_)
+        | Route::StandbyRestore(_)
         | Route::VolumeMoveStart
         | Route::VolumeMoveCancel(_)
         | Route::Unimplemented => Access::Full,

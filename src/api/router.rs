@@ -197,6 +197,20 @@ pub(crate) enum Route<'a> {
     VolumeMoveStart,
     /// `DELETE /skep/volume-moves/{volume}`
     VolumeMoveCancel(&'a str),
+    /// `GET /skep/standbys`, which Docker does not have
+    Standbys,
+    /// `POST /skep/standbys`
+    StandbyAdd,
+    /// `DELETE /skep/standbys/{id}`
+    StandbyRemove(&'a str),
+    /// `/skep/standbys/{id}/promote`
+    StandbyPromote(&'a str),
+    /// `/skep/standbys/{id}/restore`
+    StandbyRestore(&'a str),
+    /// `GET /skep/restore-points`, which Docker does not have
+    RestorePoints,
+    /// `POST /skep/restore-points`
+    RestorePointCopy,
     /// A Docker endpoint that skep does not implement.
     Unimplemented,
     /// An unknown path.
@@ -278,6 +292,8 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "data") => Route::DataStatus,
         ("skep", "volumes") => Route::ClusterVolumes,
         ("skep", "volume-moves") => Route::VolumeMoves,
+        ("skep", "standbys") => Route::Standbys,
+        ("skep", "restore-points") => Route::RestorePoints,
         ("images", "json") => Route::Images,
         ("secrets", "") => Route::Payloads(Secret),
         ("configs", "") => Route::Payloads(Config),
@@ -338,6 +354,15 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "registry-auth") => Route::RegistryAuthUpdate,
         ("skep", "bind-claims") => Route::BindClaim,
         ("skep", "volume-moves") => Route::VolumeMoveStart,
+        ("skep", "standbys") => Route::StandbyAdd,
+        ("skep", "restore-points") => Route::RestorePointCopy,
+        ("skep", rest) if rest.starts_with("standbys/") => {
+            match rest.strip_prefix("standbys/")?.split_once('/')? {
+                (id, "promote") => Route::StandbyPromote(id),
+                (id, "restore") => Route::StandbyRestore(id),
+                _ => return None,
+            }
+        }
         ("skep", rest) if rest.starts_with("secrets/") => {
             Route::SecretCompare(name_before(rest.strip_prefix("secrets/")?, "compare")?)
         }
@@ -384,6 +409,7 @@ fn delete<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", rest) if rest.starts_with("volume-moves/") => {
             Route::VolumeMoveCancel(rest.strip_prefix("volume-moves/")?)
         }
+        ("skep", rest) => Route::StandbyRemove(rest.strip_prefix("standbys/")?),
         ("volumes", name) => Route::VolumeRemove(name),
         ("images", name) => Route::ImageRemove(name),
         _ => return None,

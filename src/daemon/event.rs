@@ -4,7 +4,7 @@ use super::executor::ExecutorEvent;
 use super::requests::Request;
 use super::rpc::RpcEvent;
 use super::storage::log_thread::LogEvent;
-use crate::logic::volume_moves;
+use crate::logic::node;
 
 /// An input to the event loop from the rest of the process.
 #[derive(Debug)]
@@ -14,8 +14,8 @@ pub(crate) enum Event {
     Executor(ExecutorEvent),
     Log(LogEvent),
     Rpc(RpcEvent),
-    /// The progress or the result of a volume move's operation.
-    Move(Box<volume_moves::io::Input>),
+    /// The progress or the result of an operation of a move or a standby.
+    Move(Box<node::io::Input>),
     /// The gossip state changed.
     Gossip,
     /// The daemon received a stop signal.
@@ -40,8 +40,8 @@ impl From<RpcEvent> for Event {
     }
 }
 
-impl From<volume_moves::io::Input> for Event {
-    fn from(input: volume_moves::io::Input) -> Self {
+impl From<node::io::Input> for Event {
+    fn from(input: node::io::Input) -> Self {
         Self::Move(Box::new(input))
     }
 }

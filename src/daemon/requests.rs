@@ -7,6 +7,7 @@ use super::status::{NodeStatus, ProbeTargets, ProxyStatus};
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, Reply};
+use crate::logic::standby;
 use crate::logic::store::Store;
 use crate::logic::volume_moves::io::Progress;
 use crate::logic::worker::Containers;
@@ -27,6 +28,7 @@ pub(crate) enum Request {
     ProxyStatus { reply_tx: Responder<ProxyStatus> },
     ProbeTargets { reply_tx: Responder<ProbeTargets> },
     MoveProgress { reply_tx: Responder<Vec<(u64, Phase, Progress)>> },
+    StandbyStatus { reply_tx: Responder<Vec<standby::io::Status>> },
     Init { request: InitRequest, reply_tx: Responder<NodeId> },
     Join { request: JoinRequest, reply_tx: Responder<Role> },
     Restore { request: Box<RestoreRequest>, reply_tx: Responder<NodeId> },
@@ -59,6 +61,7 @@ impl Request {
                 reply(&reply_tx, Err(error))
             }
             Self::MoveProgress { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::StandbyStatus { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Store { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),

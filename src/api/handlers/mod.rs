@@ -24,6 +24,7 @@ mod service;
 mod service_check;
 mod service_data;
 mod service_image;
+pub(super) mod standby;
 mod stats;
 mod swarm;
 mod system;
@@ -141,6 +142,13 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::BindClaim => cluster_volume::claim_bind(engine, request),
         Route::DataStatus => volume::data_status(engine, request),
         Route::VolumeTransfer => Err(ApiError::invalid("this route needs a connection upgrade")),
+        Route::Standbys => standby::list(engine, request),
+        Route::StandbyAdd => standby::add(engine, request),
+        Route::StandbyRemove(id) => standby::remove(engine, id),
+        Route::StandbyPromote(id) => standby::promote(engine, id, request),
+        Route::StandbyRestore(id) => standby::restore(engine, id, request),
+        Route::RestorePoints => standby::points(engine, request),
+        Route::RestorePointCopy => standby::restore_into(engine, request),
         Route::VolumeMoves => volume_move::list(api),
         Route::VolumeMoveStart => volume_move::start(api, request),
         Route::VolumeMoveCancel(name) => volume_move::cancel(engine, name),

@@ -24,6 +24,7 @@ pub mod run_flags;
 pub mod service;
 pub mod service_flags;
 pub mod stack;
+pub mod standby;
 pub mod swarm;
 pub mod system;
 pub mod task_list;

@@ -2,6 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::standby::{History, Promote, Restore, Standby};
 use crate::cli::parse::value::{self, Filter};
 
 /// Manage volumes
@@ -18,13 +19,17 @@ pub struct Volume {
 pub enum VolumeCommand {
     Create(Create),
     Export(Export),
+    History(History),
     Import(Import),
     Inspect(Inspect),
     Ls(Ls),
     Move(Move),
+    Promote(Promote),
     Prune(Prune),
     Release(Release),
+    Restore(Restore),
     Rm(Rm),
+    Standby(Standby),
 }
 
 /// Create a volume

@@ -22,6 +22,7 @@ pub mod payload;
 pub(crate) mod prune;
 pub mod service;
 pub mod stack;
+mod standby;
 pub mod swarm;
 pub mod system;
 pub mod tasks;

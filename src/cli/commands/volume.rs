@@ -63,6 +63,10 @@ pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliEr
         VolumeCommand::Move(args) => super::volume_move::run(&args, ctx),
         VolumeCommand::Prune(args) => prune(&args, ctx),
         VolumeCommand::Release(args) => super::volume_release::run(&args, ctx),
+        VolumeCommand::History(args) => super::standby::history::list(&args, ctx),
+        VolumeCommand::Promote(args) => super::standby::promote(&args, ctx),
+        VolumeCommand::Restore(args) => super::standby::history::restore(&args, ctx),
+        VolumeCommand::Standby(args) => super::standby::run(args.command, ctx),
         VolumeCommand::Rm(args) => remove(&args, ctx),
     }
 }

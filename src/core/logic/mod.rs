@@ -30,6 +30,7 @@ pub mod raft;
 pub mod restore;
 pub mod scheduler;
 pub mod security;
+pub mod standby;
 pub mod store;
 pub mod template;
 pub mod volume_moves;

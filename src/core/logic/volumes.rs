@@ -249,7 +249,11 @@ mod tests {
             node(2, Stamp { id: 9, generation: other }),
         ];
         let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
-        let claimed = ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1 };
+        let claimed = ClaimedCopy {
+            stamp: Stamp { id: 1, generation: 1 },
+            generation: 1,
+            has_standby: false,
+        };
         let record = VolumeRecord {
             claims: vec![Claim { service, node: id, node_name, provisional: None }],
             copies: [(id, claimed)].into(),

@@ -129,7 +129,8 @@ impl VolumeRecord {
     /// Requires the copy with this stamp on a node, and gives it the next generation.
     pub(crate) fn issue_generation(&mut self, node: NodeId, stamp: Stamp) {
         self.generation = self.generation.max(stamp.generation).saturating_add(1);
-        self.copies.insert(node, ClaimedCopy { stamp, generation: self.generation });
+        self.copies
+            .insert(node, ClaimedCopy { stamp, generation: self.generation, has_standby: false });
     }
 
     /// Whether a restore found that the claim's node no longer has the volume. Tasks then wait

@@ -9,6 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::encoding::schema::Since;
 use crate::base::collections::BTreeMap;
 
 /// The feature level from which claims name a copy, and cover bind mounts.
@@ -50,6 +51,9 @@ pub struct ClaimedCopy {
     pub stamp: Stamp,
     /// The generation that the node has to store.
     pub generation: u64,
+    /// Another node may take the claim while this one is off. Set only in a node's [`Claims`].
+    #[serde(with = "Since::<9>")]
+    pub has_standby: bool,
 }
 
 /// The claims on one node, by volume name or bind source.
@@ -61,6 +65,8 @@ pub enum Mismatch {
     Missing,
     /// The node has an older copy, or one that it cannot identify.
     Outdated,
+    /// The copy has a standby, and no leader has sent the claims since the daemon started.
+    Unconfirmed,
 }
 
 impl ClaimedCopy {
@@ -108,6 +114,9 @@ impl Mismatch {
                  {name}', or run 'skep volume release {name}' to use another copy or an empty one. \
                  If it had driver options, 'skep volume create' it with them instead"
             ),
+            Self::Unconfirmed => format!(
+                "{name:?} has a standby that may have taken over, so {node} waits for a leader"
+            ),
             Self::Outdated => format!(
                 "volume {name:?} on {node} is not the copy that was last in use, and may be older: \
                  to use it anyway, run 'skep volume release --to {node} {name}'"
@@ -143,7 +152,7 @@ mod tests {
 
     #[test]
     fn only_the_claimed_copy_or_the_users_choice_passes() {
-        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 3 };
+        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 3, has_standby: false };
         for (found, removed, expected, raised) in [
             (Some(stamp(7, 2)), &[][..], Ok(()), Some(stamp(7, 3))),
             (Some(stamp(7, 3)), &[], Ok(()), None),
@@ -164,7 +173,8 @@ mod tests {
 
     #[test]
     fn removing_one_volume_of_a_move_does_not_excuse_the_loss_of_another() {
-        let claimed = ClaimedCopy { stamp: Stamp::of_move(9, "db"), generation: 2 };
+        let claimed =
+            ClaimedCopy { stamp: Stamp::of_move(9, "db"), generation: 2, has_standby: false };
         assert_eq!(claimed.check(None, &[Stamp::of_move(9, "uploads").id]), Err(Mismatch::Missing));
         assert_eq!(
             claimed.stamp.id, 0x16b5_f8e4_b878_850e,
@@ -174,7 +184,7 @@ mod tests {
 
     #[test]
     fn removals_are_bounded_and_keep_the_claimed_copy() {
-        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 2 };
+        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 2, has_standby: false };
         let (claims, mut removed) = (Claims::from([("db".to_owned(), claimed)]), Vec::new());
         record_removal(&mut removed, &claims, "released", stamp(5, 1));
         record_removal(&mut removed, &claims, "db", claimed.stamp);

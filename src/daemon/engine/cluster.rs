@@ -8,6 +8,7 @@ use crate::daemon::handle::Handle;
 use crate::daemon::requests::{LockChange, Request, Tokens, TrustChange};
 use crate::daemon::rpc::RpcClient;
 use crate::logic::manager::io::{Command, Reply, View};
+use crate::logic::standby;
 use crate::logic::volume_moves::io::Progress;
 use crate::model::security::unlock_key::UnlockKey;
 use crate::model::volume_move::Phase;
@@ -63,6 +64,9 @@ pub trait Cluster {
     /// The id, phase and progress of each volume move that this node coordinates.
     fn move_progress(&self) -> Vec<(u64, Phase, Progress)>;
 
+    /// The standbys that this node coordinates.
+    fn standby_status(&self) -> Vec<standby::io::Status>;
+
     /// The client for calls to other nodes.
     fn peers(&self) -> RpcClient;
 }
@@ -113,6 +117,10 @@ impl Cluster for Handle {
 
     fn move_progress(&self) -> Vec<(u64, Phase, Progress)> {
         self.send_request(|reply_tx| Request::MoveProgress { reply_tx }).unwrap_or_default()
+    }
+
+    fn standby_status(&self) -> Vec<standby::io::Status> {
+        self.send_request(|reply_tx| Request::StandbyStatus { reply_tx }).unwrap_or_default()
     }
 
     fn peers(&self) -> RpcClient {

@@ -2,6 +2,7 @@
 
 use crate::base::collections::BTreeSet;
 use crate::logic::node::COMMAND_TIMEOUT_SECS;
+use crate::model::restore_point::Point;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
@@ -121,6 +122,14 @@ impl<'a> VolumeData<'a> {
         Ok(self.0.volumes().remove_staging_copy(name)?)
     }
 
+    pub(crate) fn restore_points(self, name: &str) -> Vec<Point> {
+        self.0.volumes().restore_points(name)
+    }
+
+    pub(crate) fn restore_into(self, name: &str, point: u64, new: &str) -> Result<(), HostError> {
+        self.0.volumes().restore_into(name, point, new).map_err(|error| conflict(error.to_string()))
+    }
+
     /// Returns whether the import created the volume, or why the archive cannot be extracted.
     pub(crate) fn import(
         self,
@@ -148,7 +157,7 @@ impl<'a> VolumeData<'a> {
         name: &str,
         export: &mut Export<'a>,
     ) -> Result<Vec<TaskId>, HostError> {
-        Ok(export.pause.insert(self.0.pause_writers(name)?).tasks().to_vec())
+        Ok(export.pause.insert(self.0.pause_writers(&[name.to_owned()])?).tasks().to_vec())
     }
 }
 

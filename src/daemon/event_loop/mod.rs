@@ -211,7 +211,7 @@ impl EventLoop {
                 self.step(Input::Manager(event.into()));
             }
             Event::Rpc(event) => self.handle_rpc(event),
-            Event::Move(input) => self.step(Input::Move(*input)),
+            Event::Move(input) => self.step(*input),
             Event::Gossip => self.discovery.apply_changes(known_nodes(&self.node), &self.rpc),
             Event::Stop => match &mut self.stopping {
                 None => self.start_shutdown(ShutdownReason::DaemonStop, Exit::Stop),

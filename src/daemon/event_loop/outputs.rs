@@ -31,9 +31,12 @@ impl EventLoop {
                 return self.sessions.perform(output, epoch, &self.rpc).map(Input::Dispatcher);
             }
             Output::StartMoveOperation(operation) => {
-                return self.moves.start(operation).map(Input::Move);
+                return self.moves.start_move(operation);
             }
-            Output::CancelMoveOperation(id) => self.moves.cancel(id),
+            Output::StartStandbyOperation(operation) => return self.moves.start_standby(operation),
+            Output::CancelMoveOperation(id) | Output::CancelStandbyOperation(id) => {
+                self.moves.cancel(id)
+            }
             Output::ClusterEvents(events) => {
                 self.rpc.check_standby_images(manager);
                 self.host.event_log.publish(events);

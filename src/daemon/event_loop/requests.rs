@@ -35,6 +35,9 @@ impl EventLoop {
             }
             Request::ProxyStatus { reply_tx } => reply(&reply_tx, Ok(ProxyStatus::new(worker))),
             Request::ProbeTargets { reply_tx } => reply(&reply_tx, Ok(self.probe_targets())),
+            Request::StandbyStatus { reply_tx } => {
+                reply(&reply_tx, Ok(self.node.standbys().status(self.host.clock.mono())))
+            }
             Request::MoveProgress { reply_tx } => {
                 reply(&reply_tx, Ok(self.node.moves().progress()))
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::host::Host;
 use crate::daemon::rpc::RpcClient;
-use crate::host::transfer::{FrameReader, Message, Operation, PassError, Request, write_frame};
+use crate::host::transfer::{FrameReader, Message, Operation, PassError, write_frame};
 use crate::logic::volume_moves::io::Failure;
 use crate::model::event::{Event, Kind, Scope};
 
@@ -24,12 +24,12 @@ impl Links {
     pub(super) fn open(
         &self,
         node: NodeId,
-        request: Request,
+        request: Message,
         work: &dyn Fn(&UnixStream) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let lost = |_error| Failure::Disconnected(node);
         let run = |socket: UnixStream| {
-            write_frame(&mut &socket, &Message::Request(request), &[]).map_err(lost)?;
+            write_frame(&mut &socket, &request, &[]).map_err(lost)?;
             work(&socket)
         };
         if node != self.node {
@@ -48,7 +48,7 @@ impl Links {
     }
 
     /// Sends a request that has a single response.
-    pub(super) fn call(&self, node: NodeId, request: Request) -> Result<(), Failure> {
+    pub(super) fn call(&self, node: NodeId, request: Message) -> Result<(), Failure> {
         self.open(node, request, &|mut socket| match FrameReader::new(&mut socket).read() {
             Ok(Message::Done) => Ok(()),
             other => Err(failure(node, other)),

@@ -1,4 +1,4 @@
-//! Performs the operations of `logic::volume_moves::Coordinator`, each on its own thread.
+//! Performs the operations of volume moves and standbys, each on its own thread.
 //!
 //! During a copy the leader relays between the two nodes, so workers need no connection to each
 //! other. The connections between nodes have keepalives, so an operation has no timeout of its own
@@ -6,6 +6,7 @@
 
 mod link;
 mod relay;
+mod standby;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,15 +17,21 @@ use crate::daemon::host::Host;
 use crate::daemon::rpc::RpcClient;
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::identity::Identity;
-use crate::host::transfer::{self, Request};
+use crate::host::transfer::{self, Message, Request};
+use crate::logic::node::io::Input as NodeInput;
+use crate::logic::standby::io as standby_io;
 use crate::logic::volume_moves::io::{Action, Failure, Input, Operation};
+
+/// Performs an operation for as long as it is wanted, and returns its result.
+type Work = Box<dyn FnOnce(&Links, &dyn Fn() -> bool) -> NodeInput + Send>;
 
 /// The running operations. Dropping it cancels them and discards their results.
 #[derive(Debug)]
 pub(crate) struct MoveExecutor {
     links: Links,
-    events: Sink<Input>,
-    /// Whether the operation of each move is cancelled. Its thread holds a weak reference.
+    events: Sink<NodeInput>,
+    /// Whether the operation of each move or standby is cancelled. Both ids are log positions, so
+    /// they differ. The thread holds a weak reference.
     running: Vec<(u64, Arc<AtomicBool>)>,
 }
 
@@ -33,29 +40,55 @@ impl MoveExecutor {
         host: Arc<Host>,
         identity: &Identity,
         rpc: RpcClient,
-        events: Sink<Input>,
+        events: Sink<NodeInput>,
     ) -> Self {
         let links = Links { host, rpc, node: identity.node, cluster: identity.cluster };
         Self { links, events, running: Vec::new() }
     }
 
     /// Starts an operation. If that fails, returns the input that reports its end.
-    pub(crate) fn start(&mut self, operation: Operation) -> Option<Input> {
-        let (id, links, events) = (operation.id, self.links.clone(), self.events.clone());
+    pub(crate) fn start_move(&mut self, operation: Operation) -> Option<NodeInput> {
+        let (id, events) = (operation.id, self.events.clone());
+        let finished = move |result| NodeInput::Move(Input::Finished { id, result });
+        let is_started = self.start(
+            id,
+            Box::new(move |links, is_wanted| {
+                finished(perform(links, operation, is_wanted, &events))
+            }),
+        );
+        (!is_started).then(|| finished(Err(Failure::Interrupted)))
+    }
+
+    /// Like [`Self::start_move`].
+    pub(crate) fn start_standby(&mut self, operation: standby_io::Operation) -> Option<NodeInput> {
+        let id = operation.id;
+        let finished = move |result| NodeInput::Standby(standby_io::Input::Finished { id, result });
+        let is_started = self.start(
+            id,
+            Box::new(move |links, is_wanted| {
+                finished(standby::perform(links, &operation, is_wanted))
+            }),
+        );
+        (!is_started).then(|| finished(Err(Failure::Interrupted)))
+    }
+
+    fn start(&mut self, id: u64, work: Work) -> bool {
+        let (links, events) = (self.links.clone(), self.events.clone());
         let flag = Arc::<AtomicBool>::default();
         let cancelled = Arc::downgrade(&flag);
         self.running.retain(|(_, it)| Arc::weak_count(it) > 0);
         self.running.push((id, flag));
         let run = move || {
             let is_wanted = || cancelled.upgrade().is_some_and(|it| !it.load(Ordering::Relaxed));
-            let result = perform(&links, operation, &is_wanted, &events);
+            let result = work(&links, &is_wanted);
             if cancelled.strong_count() > 0 {
-                events.send_blocking(Input::Finished { id, result });
+                events.send_blocking(result);
             }
         };
-        let error = std::thread::Builder::new().name("volume-move".to_owned()).spawn(run).err()?;
-        log::error!("cannot start a thread for a volume move: {error}");
-        Some(Input::Finished { id, result: Err(Failure::Interrupted) })
+        let thread = std::thread::Builder::new().name("volume-move".to_owned()).spawn(run);
+        thread
+            .inspect_err(|error| log::error!("cannot start a thread to copy a volume: {error}"))
+            .is_ok()
     }
 
     pub(crate) fn cancel(&self, id: u64) {
@@ -69,10 +102,12 @@ fn perform(
     links: &Links,
     Operation { id, from, to, action }: Operation,
     is_wanted: &dyn Fn() -> bool,
-    events: &Sink<Input>,
+    events: &Sink<NodeInput>,
 ) -> Result<(), Failure> {
     use transfer::Operation::{Abort, Publish, Receive, RemoveSource, Send};
-    let request = |volume: &str, operation| Request { id, volume: volume.to_owned(), operation };
+    let request = |volume: &str, operation| {
+        Message::Request(Request { id, volume: volume.to_owned(), operation })
+    };
     match action {
         Action::Prefetch { image } => {
             links.rpc.prefetch_image(to, &image, is_wanted).map_err(|it| Failure::Refused(to, it))
@@ -87,8 +122,14 @@ fn perform(
             links.open(to, request(&volume, Receive { is_final }), &|target| {
                 links.open(from, request(&volume, Send { is_final }), &|source| {
                     relay::run((from, source), (to, target), &|done, total| {
-                        is_wanted() && events.send_blocking(Input::Progress { id, done, total })
+                        is_wanted()
+                            && events.send_blocking(NodeInput::Move(Input::Progress {
+                                id,
+                                done,
+                                total,
+                            }))
                     })
+                    .map(drop)
                 })
             })
         }

@@ -9,8 +9,11 @@ use std::time::Duration;
 
 use super::link::failure;
 use crate::base::id::NodeId;
+use crate::base::sync::Mutex;
+use crate::host::transfer::rounds::exchange::RoundMessage;
 use crate::host::transfer::{FrameReader, Message, write_frame};
 use crate::logic::volume_moves::io::Failure;
+use crate::model::standby::Summary;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -23,14 +26,16 @@ type Link<'a> = (NodeId, &'a UnixStream);
 struct Progress {
     done: AtomicU64,
     total: AtomicU64,
+    summary: Mutex<Summary>,
 }
 
-/// Relays until both nodes report success, one fails, or `report` returns false.
+/// Relays until both nodes report success, one fails, or `report` returns false. Returns the
+/// summary of a round.
 pub(super) fn run(
     source: Link<'_>,
     target: Link<'_>,
     report: &dyn Fn(u64, u64) -> bool,
-) -> Result<(), Failure> {
+) -> Result<Summary, Failure> {
     let progress = &Progress::default();
     let (results_tx, results) = sync_channel(2);
     let wait = || {
@@ -66,7 +71,7 @@ pub(super) fn run(
         {
             log::debug!("cannot close a volume transfer connection: {error}");
         }
-        result
+        result.map(|()| *progress.summary.lock())
     })
 }
 
@@ -91,6 +96,7 @@ fn forward(
         match &message {
             Message::Offer(it) => progress.total.store(it.usage.content_bytes, Ordering::Relaxed),
             Message::Progress(done) => progress.done.store(*done, Ordering::Relaxed),
+            Message::Round(RoundMessage::Commit(it)) => *progress.summary.lock() = *it,
             _ => {}
         }
         let is_done = message == Message::Done;

@@ -13,7 +13,7 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde_json::Value;
@@ -24,6 +24,7 @@ use super::{Runtime, volume};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 use crate::base::sync::Mutex;
+use crate::model::volume::is_bind;
 
 /// How long containers stay paused without a call of [`Pause::renew`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,13 +37,15 @@ pub(super) struct Pauses(Mutex<State>);
 struct State {
     /// The ID of the latest pause.
     last_id: u64,
+    /// The length of all pauses that have ended.
+    total: Duration,
     pauses: BTreeMap<u64, Target>,
     frozen: BTreeMap<TaskId, Frozen>,
 }
 
 #[derive(Debug)]
 struct Target {
-    volume: String,
+    data: Vec<String>,
     /// Writers that have started since the pause began. The next renewal fails if there is one.
     started: BTreeSet<TaskId>,
 }
@@ -58,8 +61,9 @@ struct Frozen {
 pub(crate) struct Pause<'a> {
     runtime: &'a Runtime,
     id: u64,
-    volume: String,
+    data: Vec<String>,
     tasks: Vec<TaskId>,
+    start: Instant,
 }
 
 /// Why a pause no longer guarantees that its volume is unchanged.
@@ -78,18 +82,24 @@ pub(crate) enum PauseError {
 }
 
 impl Runtime {
-    /// Freezes every running container that mounts the volume writably.
+    /// Freezes every running container that mounts one of these volumes or bind sources writably.
     ///
     /// # Errors
     /// If a container cannot be frozen. The others are then thawed again.
-    pub(crate) fn pause_writers(&self, volume: &str) -> Result<Pause<'_>, RuntimeError> {
+    pub(crate) fn pause_writers(&self, data: &[String]) -> Result<Pause<'_>, RuntimeError> {
         let mut state = self.pauses.0.lock();
         state.last_id += 1;
         let id = state.last_id;
-        state.pauses.insert(id, Target { volume: volume.to_owned(), started: BTreeSet::new() });
+        state.pauses.insert(id, Target { data: data.to_vec(), started: BTreeSet::new() });
         drop(state);
-        let mut pause = Pause { runtime: self, id, volume: volume.to_owned(), tasks: Vec::new() };
-        for task in self.running_writers(volume)? {
+        let mut pause = Pause {
+            runtime: self,
+            id,
+            data: data.to_vec(),
+            tasks: Vec::new(),
+            start: Instant::now(),
+        };
+        for task in self.running_writers(data)? {
             pause.tasks.push(task);
             self.hold(task, id)?;
             // This can take seconds, so it runs without the lock.
@@ -142,7 +152,7 @@ impl Runtime {
     /// Records the task's start in the active pauses of its volumes.
     pub(super) fn record_start(&self, task: TaskId) {
         for target in self.pauses.0.lock().pauses.values_mut() {
-            if self.is_writer(task, &target.volume).unwrap_or(true) {
+            if self.is_writer(task, &target.data).unwrap_or(true) {
                 target.started.insert(task);
             }
         }
@@ -154,42 +164,57 @@ impl Runtime {
         is_held && self.cgroups.is_frozen(&task.to_string())
     }
 
-    /// Runs a health check, unless the container is paused. Discards the result if a pause began
-    /// in the meantime, because the check may have been frozen too.
+    /// Runs a health check, unless the container is paused. Discards the result if a pause has
+    /// lasted for most of the check, which may have failed for that reason.
     pub(crate) fn unless_paused<T>(&self, task: TaskId, check: impl FnOnce() -> T) -> Option<T> {
-        let last_id = self.pauses.0.lock().last_id;
+        let (start, before) = (Instant::now(), self.pauses.0.lock().total);
         let result = (!self.is_paused(task)).then(check)?;
-        let is_valid = !self.is_paused(task) && self.pauses.0.lock().last_id == last_id;
+        let is_valid =
+            !self.is_paused(task) && self.pauses.0.lock().total - before <= start.elapsed() / 2;
         is_valid.then_some(result)
     }
 
     /// The tasks that have a container, and mount the volume writably.
-    pub(crate) fn running_writers(&self, volume: &str) -> Result<Vec<TaskId>, RuntimeError> {
+    pub(crate) fn running_writers(&self, data: &[String]) -> Result<Vec<TaskId>, RuntimeError> {
         let mut writers = Vec::new();
         for task in self.tasks()? {
-            if Orphan::find(&self.config, task).is_some() && self.is_writer(task, volume)? {
+            if Orphan::find(&self.config, task).is_some() && self.is_writer(task, data)? {
                 writers.push(task);
             }
         }
         Ok(writers)
     }
 
-    /// A user of the volume counts as a writer unless its bundle shows only read-only mounts of it.
-    fn is_writer(&self, task: TaskId, name: &str) -> Result<bool, RuntimeError> {
+    fn is_writer(&self, task: TaskId, data: &[String]) -> Result<bool, RuntimeError> {
+        data.iter().try_fold(false, |found, name| Ok(found || self.writes_to(task, name)?))
+    }
+
+    /// A user of a volume counts as a writer unless its bundle shows only read-only mounts of it.
+    fn writes_to(&self, task: TaskId, name: &str) -> Result<bool, RuntimeError> {
         let paths = self.paths(task);
-        if !volume::read_list(&paths.volumes())?.iter().any(|used| used == name) {
+        if !is_bind(name) && !volume::read_list(&paths.volumes())?.iter().any(|used| used == name) {
             return Ok(false);
         }
         let bundle = fs::read(paths.exec.join("bundle/config.json")).unwrap_or_default();
         let bundle: Value = serde_json::from_slice(&bundle).unwrap_or_default();
-        let data = self.volumes.data_dir(name);
+        let data = self.volumes.location(name);
         let is_volume = |mount: &&Value| {
             mount["source"].as_str().is_some_and(|source| Path::new(source).starts_with(&data))
         };
         let is_read_only = |mount: &Value| {
             mount["options"].as_array().is_some_and(|all| all.iter().any(|it| it == "ro"))
         };
-        let mut mounts = bundle["mounts"].as_array().into_iter().flatten().filter(is_volume);
+        let mounts = bundle["mounts"].as_array().into_iter().flatten();
+        if is_bind(name) {
+            // Resolving the sources of other tasks could hang on a network file system.
+            let paths = [data.canonicalize().unwrap_or_else(|_| data.clone()), data];
+            let mut sources =
+                mounts.filter(|it| !is_read_only(it)).filter_map(|it| it["source"].as_str());
+            return Ok(sources.any(|source| {
+                paths.iter().any(|it| it.starts_with(source) || Path::new(source).starts_with(it))
+            }));
+        }
+        let mut mounts = mounts.filter(is_volume);
         Ok(!(mounts.next().is_some_and(is_read_only) && mounts.all(is_read_only)))
     }
 
@@ -209,7 +234,7 @@ impl Pause<'_> {
     /// # Errors
     /// If a container may have written to the volume since the pause began.
     pub(crate) fn renew(&self) -> Result<(), PauseError> {
-        let mut writers = self.runtime.running_writers(&self.volume)?;
+        let mut writers = self.runtime.running_writers(&self.data)?;
         let mut state = self.runtime.pauses.0.lock();
         for task in &self.tasks {
             let frozen = state.frozen.get_mut(task).filter(|it| it.holders.contains(&self.id));
@@ -228,6 +253,7 @@ impl Drop for Pause<'_> {
     fn drop(&mut self) {
         let mut state = self.runtime.pauses.0.lock();
         state.pauses.remove(&self.id);
+        state.total += self.start.elapsed();
         for task in &self.tasks {
             // Without an entry, a concurrent stop may have thawed the task before it was frozen.
             let is_last = state.frozen.get_mut(task).is_none_or(|frozen| {

@@ -16,7 +16,9 @@ impl Runtime {
         socket: &UnixStream,
         cluster: ClusterId,
     ) -> Option<Request> {
-        self.volumes.serve_transfer(socket, cluster, self)
+        self.volumes.serve_transfer(socket, cluster, self, &|request, channel| {
+            self.serve_standby(request, socket, channel)
+        })
     }
 }
 

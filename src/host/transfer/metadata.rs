@@ -15,7 +15,7 @@ use crate::archive::metadata::{self, Fidelity, Xattrs, is_volume_xattr};
 /// The most bytes of extended attributes on one file. More fail the pass.
 const XATTR_BYTES_MAX: usize = 128 << 10;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
     owner: (u32, u32),
     /// `None` for a symbolic link.

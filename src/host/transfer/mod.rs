@@ -20,6 +20,8 @@ mod content;
 mod metadata;
 mod protocol;
 mod receive;
+pub(crate) mod replica;
+pub(crate) mod rounds;
 mod send;
 mod space;
 #[cfg(test)]

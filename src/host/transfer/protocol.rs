@@ -21,8 +21,12 @@ use serde::{Deserialize, Serialize};
 use super::PassError;
 use super::content::Hash;
 use super::metadata::Metadata;
+use super::replica::Member;
+use super::rounds::Change;
+use super::rounds::exchange::RoundMessage;
 use super::space::Usage;
 use crate::model::service::Labels;
+use crate::model::standby::NodeRequest;
 
 /// A longer frame ends the transfer.
 const FRAME_BYTES_MAX: usize = 256 << 10;
@@ -123,6 +127,12 @@ pub(crate) enum Message {
     },
     ChunkEnd,
     End,
+    /// Replaces `Request`. This message and the later ones need feature level 9.
+    Standby(NodeRequest),
+    /// Precedes a round, once for each name of the request.
+    Member(Member),
+    Round(RoundMessage),
+    Change(Change),
 }
 
 /// Writes a message and the bytes that follow it.
@@ -220,8 +230,16 @@ impl<'a> Channel<'a> {
         }
     }
 
+    pub(crate) fn expect(&mut self, message: &Message) -> Result<(), PassError> {
+        if self.receive()? == *message {
+            Ok(())
+        } else {
+            Err(PassError::protocol("an unexpected response"))
+        }
+    }
+
     /// The bytes that followed the last message.
-    pub(super) fn data(&self) -> &[u8] {
+    pub(crate) fn data(&self) -> &[u8] {
         self.reader.data()
     }
 }

@@ -48,7 +48,7 @@ pub(crate) struct Space<'a> {
     /// Any file on the disk.
     disk: &'a File,
     reserve: u64,
-    /// The disk space of the complete copy, for messages.
+    /// The disk space of the complete copy, for messages; 0 if it is unknown.
     total: u64,
     /// The bytes that may be written before the next check.
     allowance: u64,
@@ -71,8 +71,12 @@ impl<'a> Space<'a> {
         Ok(space)
     }
 
+    pub(crate) const fn unsized_copy(disk: &'a File, reserve: u64) -> Self {
+        Self { disk, reserve, total: 0, allowance: 0 }
+    }
+
     /// Call this before writing `bytes`.
-    pub(super) fn take(&mut self, bytes: u64) -> Result<(), PassError> {
+    pub(crate) fn take(&mut self, bytes: u64) -> Result<(), PassError> {
         self.allowance = match self.allowance.checked_sub(bytes) {
             Some(rest) => rest,
             None => self.spare_after(bytes)?.min(UNCHECKED_BYTES_MAX),
@@ -84,9 +88,10 @@ impl<'a> Space<'a> {
         let available = self.available()?;
         available.checked_sub(bytes).ok_or_else(|| {
             let [total, available, reserve] = [self.total, available, self.reserve].map(human_size);
+let need = if self.total > 0 { &format!("the volume needs {total} in total, and") } else { "only" };
             PassError::Failed(format!(
-                "not enough disk space: the volume needs {total} in total, and {available} is free \
-                 beyond the reserve of {reserve}; free some space, or choose another node"
+                "not enough disk space: {need} {available} is free beyond the reserve of {reserve}; \
+                 free some space, or choose another node"
             ))
         })
     }

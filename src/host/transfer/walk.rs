@@ -112,9 +112,13 @@ impl Walk {
 
     /// The path of a name in the current directory, for messages.
     pub(super) fn path(&self, name: &[u8]) -> String {
+        String::from_utf8_lossy(&self.raw_path(name)).into_owned()
+    }
+
+    pub(super) fn raw_path(&self, name: &[u8]) -> Vec<u8> {
         let parents = self.0.iter().map(|directory| directory.name.as_slice());
         let parts: Vec<&[u8]> = parents.chain([name]).collect();
-        String::from_utf8_lossy(&parts.join(&b'/')).into_owned()
+        parts.join(&b'/')
     }
 
     /// The next step; `None` after the end of the root. Skips files that vanish.

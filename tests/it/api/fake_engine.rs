@@ -186,6 +186,10 @@ impl Cluster for FakeEngine {
         Vec::new()
     }
 
+    fn standby_status(&self) -> Vec<skep::logic::standby::io::Status> {
+        Vec::new()
+    }
+
     fn peers(&self) -> RpcClient {
         RpcClient::default()
     }

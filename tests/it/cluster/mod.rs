@@ -44,6 +44,7 @@ mod quorum;
 mod recovery;
 mod secrets;
 mod shutdown;
+mod standby;
 mod traffic;
 mod transient_faults;
 mod unreadable_records;

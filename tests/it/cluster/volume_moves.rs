@@ -10,28 +10,28 @@ use crate::node::{CommandOutput, Node};
 const WRITER: &str = "trap 'while [ -e /data/hold ]; do sleep 0.1; done; echo stop >>/data/log; exit' \
     TERM; echo start >>/data/log; while :; do sleep 0.1; done";
 
-fn try_run(node: &Node, line: &str) -> CommandOutput {
+pub(super) fn try_run(node: &Node, line: &str) -> CommandOutput {
     node.skep(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn run(node: &Node, line: &str) -> CommandOutput {
+pub(super) fn run(node: &Node, line: &str) -> CommandOutput {
     let output = try_run(node, line);
     assert_eq!(output.code, 0, "{line}: {output:?}");
     output
 }
 
-fn assert_fails(node: &Node, line: &str, reason: &str) {
+pub(super) fn assert_fails(node: &Node, line: &str, reason: &str) {
     let output = try_run(node, line);
     assert!(output.code != 0 && output.err.contains(reason), "{line}: {output:?}");
 }
 
-fn file(node: &Node, volume: &str, name: &str) -> PathBuf {
+pub(super) fn file(node: &Node, volume: &str, name: &str) -> PathBuf {
     node.data_root().join("volumes").join(volume).join("_data").join(name)
 }
 
 /// Waits until `db` runs on node `n`, and its log shows that each of `starts` tasks saw the last
 /// write of the previous one.
-fn wait_for_writer(cluster: &Cluster, n: usize, starts: usize) {
+pub(super) fn wait_for_writer(cluster: &Cluster, n: usize, starts: usize) {
     let expected = vec!["start\n"; starts].join("stop\n");
     cluster.nodes[0].wait(&format!("start {starts} on node {n}"), || {
         let log = fs::read_to_string(file(&cluster.nodes[n], "data", "log")).ok()?;
@@ -47,7 +47,7 @@ fn wait_for_phase(manager: &Node, phase: &str) {
 }
 
 /// A manager and two workers. The service `db` has the volumes `data` and `wal` on the first worker.
-fn writer_on_a_worker() -> Cluster {
+pub(super) fn writer_on_a_worker() -> Cluster {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let manager = &cluster.nodes[0];
     cluster.nodes.iter().for_each(|node| node.load_busybox("busybox"));

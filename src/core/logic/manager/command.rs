@@ -119,6 +119,7 @@ impl Manager {
             Command::FinalizeUpgrade(level) => self.finalize_upgrade(request, level),
             Command::ReleaseVolume(name) => self.release_volume(request, &name),
             Command::MoveVolume(command) => self.move_volume(request, command),
+            Command::Standby(command) => self.change_standby(request, command),
             Command::ClaimData(command) => self.claim_data(request, &command),
             Command::Read => Ok(None),
         }
@@ -399,6 +400,7 @@ impl Manager {
             tasks: store.tasks().map(|task| self.leader.reports.newest(task)).collect(),
             volumes: store.volumes().collect(),
             volume_moves: store.volume_moves(),
+            standbys: store.standbys(),
         }
     }
 }

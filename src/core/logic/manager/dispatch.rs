@@ -19,9 +19,10 @@ use crate::logic::store::{Effect, Store, Stored};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::object::ObjectId;
 use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
+use crate::model::standby;
 use crate::model::task::{Task, TaskState};
 use crate::model::volume;
-use crate::model::volume_copy::{self, Claims};
+use crate::model::volume_copy::{self, ClaimedCopy, Claims};
 use crate::model::volume_move::{self, Phase};
 
 /// What has been sent to one worker.
@@ -124,7 +125,7 @@ impl Dispatch {
         }
         let changes_claims = match effect {
             Effect::Put(Stored::Resource(resource)) => {
-                [volume::RESOURCE_KIND, volume_move::RESOURCE_KIND]
+                [volume::RESOURCE_KIND, volume_move::RESOURCE_KIND, standby::RESOURCE_KIND]
                     .contains(&resource.kind.as_str())
             }
             other => matches!(other, Effect::Remove(ObjectId::Resource(_))),
@@ -224,9 +225,14 @@ impl Dispatch {
 /// The copies that services have claimed on each node.
 fn claims_by_node(store: &Store) -> BTreeMap<NodeId, Claims> {
     let mut all: BTreeMap<NodeId, Claims> = BTreeMap::new();
+    let standbys = store.standbys();
     for (name, record) in store.volumes() {
         for (node, copy) in record.copies.iter().filter(|(node, _)| record.is_claimed_on(**node)) {
-            all.entry(*node).or_default().insert(name.clone(), *copy);
+            let has_standby = standbys.iter().any(|it| it.covers(&name))
+                && store.node(*node).is_some_and(|it| it.feature_level() >= standby::LEVEL);
+            all.entry(*node)
+                .or_default()
+                .insert(name.clone(), ClaimedCopy { has_standby, ..*copy });
         }
     }
     // The target of a move gets its generation only once tasks may use its copy. An earlier abort

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::model::standby::{Standby, StandbyCommand};
 
 pub use super::recover::Config;
 use crate::base::id::{
@@ -300,6 +301,8 @@ pub enum Command {
     MoveVolume(#[serde(serialize_with = "Since::<5>::variant")] MoveCommand),
     /// Sets the node of a volume or bind source.
     ClaimData(#[serde(serialize_with = "Since::<7>::variant")] ClaimCommand),
+    /// Adds, removes or promotes a standby copy, or restores from it.
+    Standby(#[serde(serialize_with = "Since::<9>::variant")] StandbyCommand),
 }
 
 /// A secret or config to create.
@@ -361,6 +364,7 @@ pub struct View {
     pub volumes: BTreeMap<String, VolumeRecord>,
     /// Unfinished and recent volume moves, oldest first.
     pub volume_moves: Vec<VolumeMove>,
+    pub standbys: Vec<Standby>,
 }
 
 impl View {

@@ -4,8 +4,9 @@ use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
 use crate::base::id::NodeId;
-use crate::base::time::Now;
+use crate::base::time::{Now, Time};
 use crate::logic::orchestrator::{self, Transaction};
+use crate::model::standby::{self, StandbyCommand};
 use crate::model::volume::ClaimCommand;
 use crate::model::volume_copy;
 use crate::model::volume_move::{LEVEL, MoveCommand};
@@ -33,6 +34,29 @@ impl Manager {
         let changes = tx.into_changes();
         self.write_request(request, Vec::new(), changes)?;
         Ok(None)
+    }
+
+    pub(super) fn change_standby(
+        &mut self,
+        request: Request,
+        command: StandbyCommand,
+    ) -> CommandOutcome {
+        if self.log_level() < standby::LEVEL {
+            return Err(self.level_too_low(standby::LEVEL));
+        }
+        let leader = &self.leader;
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now)
+            .with_last_contact(&leader.last_contact);
+        orchestrator::execute_standby_command(&mut tx, command)?;
+        let changes = tx.into_changes();
+        self.write_request(request, Vec::new(), changes)?;
+        self.leader.dirty.extend(self.leader.planned.services().map(|service| service.id));
+        Ok(None)
+    }
+
+    /// When this leader last heard from a node. The leases of the node's tasks count from then.
+    pub(crate) fn last_contact(&self, node: NodeId) -> Option<Time> {
+        self.leader.last_contact.get(&node).copied()
     }
 
     pub(super) fn claim_data(

@@ -11,7 +11,7 @@ use crate::logic::security::admission::Candidate;
 use crate::logic::security::trust::{StoredTrust, TrustRecord};
 use crate::logic::worker::queue;
 use crate::logic::worker_session::{self, ShutdownReason};
-use crate::logic::{dispatcher, volume_moves};
+use crate::logic::{dispatcher, standby, volume_moves};
 use crate::model::event::Event;
 use crate::model::node::{Availability, NodeDescription, Role};
 use crate::model::protocol::peer::{CertificateId, CloseReason, Refusal};
@@ -49,6 +49,7 @@ pub enum Input {
     Session(worker_session::Input),
     Dispatcher(dispatcher::io::Input),
     Move(volume_moves::io::Input),
+    Standby(standby::io::Input),
     /// A user's command. The manager's `Reply` output carries the final result.
     Command(RequestId, Command),
     /// A command from another manager. It is answered in the same way, but never forwarded again.
@@ -124,6 +125,9 @@ pub enum Output {
     /// Its progress and its result are [`Input::Move`].
     StartMoveOperation(volume_moves::io::Operation),
     CancelMoveOperation(u64),
+    /// Its result is [`Input::Standby`].
+    StartStandbyOperation(standby::io::Operation),
+    CancelStandbyOperation(u64),
     Stopped,
 }
 

@@ -16,7 +16,7 @@ use crate::logic::manager::io::{Command, CommandError};
 use crate::logic::manager::{self, Manager};
 use crate::logic::security::admission::{self, Candidate};
 use crate::logic::security::rotation::Rotation;
-use crate::logic::{volume_moves, worker, worker_session};
+use crate::logic::{standby, volume_moves, worker, worker_session};
 use crate::model::node::{Availability, Role};
 
 #[derive(Debug)]
@@ -80,6 +80,7 @@ impl LocalManager {
             Input::Session(worker_session::Input::Opened { .. }) if self.is_leader() => {}
             Input::Session(input) => self.step_session(input, cx),
             Input::Dispatcher(input) => self.dispatch(input, cx),
+            Input::Standby(input) => self.step_standbys(input, cx),
             Input::Move(input) => self.step_moves(input, cx),
             Input::Command(request, command) => {
                 let waiter = Waiter::User { command: Box::new(command.clone()), since: now };
@@ -186,6 +187,7 @@ impl LocalManager {
         }
         self.dispatch(Dispatch::Tick, cx);
         self.step_moves(volume_moves::io::Input::Tick, cx);
+        self.step_standbys(standby::io::Input::Tick, cx);
         if let Some(dispatcher) = self.dispatcher.as_mut().filter(|_| self.inputs.is_empty()) {
             dispatcher.log_changes(cx.now.mono, &self.state);
         }
@@ -256,6 +258,13 @@ impl LocalManager {
         }
     }
 
+    fn step_standbys(&mut self, input: standby::io::Input, cx: &mut Context<'_>) {
+        let leader = Some(&self.state).filter(|it| it.is_leader());
+        for (id, command) in cx.step_standbys(input, leader) {
+            self.propose(Some(command), Purpose::Standby(id), cx);
+        }
+    }
+
     /// Steps the dispatcher, if this manager is the leader.
     fn dispatch(&mut self, input: Dispatch, cx: &mut Context<'_>) {
         use dispatcher::io::Output::{Manager, NodeRemoved, UpdateAddress, Worker};
@@ -320,6 +329,9 @@ impl LocalManager {
             Purpose::Autolock => self.security.autolock.proposal_ended(cx.now.mono, result.is_ok()),
             Purpose::Move(ticket) => {
                 self.step_moves(volume_moves::io::Input::Reply(ticket, result), cx)
+            }
+            Purpose::Standby(id) => {
+                self.step_standbys(standby::io::Input::Reply { id, result: result.map(drop) }, cx)
             }
             Purpose::BestEffort => result.err().iter().for_each(|err| log::warn!("{err}")),
         }

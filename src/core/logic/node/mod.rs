@@ -34,6 +34,7 @@ use crate::base::time::{Now, Time};
 use crate::logic::manager::{self, Manager};
 use crate::logic::restore::LocalState;
 use crate::logic::security::trust::TrustRecord;
+use crate::logic::standby;
 use crate::logic::volume_moves::{self, Coordinator};
 use crate::logic::worker::queue::{self, WorkerQueue};
 use crate::logic::worker::{self, Worker};
@@ -62,8 +63,9 @@ pub struct Node {
     worker: LocalWorker,
     manager: Option<Box<LocalManager>>,
     role: RoleState,
-    /// Outlives the manager, because its operations do.
+    /// These two outlive the manager, because their operations do.
     moves: Coordinator,
+    standbys: standby::Coordinator,
     address: Option<SocketAddr>,
     rng: Rng,
 }
@@ -76,6 +78,7 @@ struct Context<'a> {
     worker: &'a mut LocalWorker,
     role: &'a mut RoleState,
     moves: &'a mut Coordinator,
+    standbys: &'a mut standby::Coordinator,
     rng: &'a mut Rng,
     env: &'a dyn Environment,
     out: &'a mut Vec<Output>,
@@ -100,6 +103,25 @@ impl Context<'_> {
         }
         commands
     }
+
+    /// The same for the coordinator of standbys.
+    fn step_standbys(
+        &mut self,
+        input: standby::io::Input,
+        leader: Option<&Manager>,
+    ) -> Vec<(u64, manager::io::Command)> {
+        use standby::io::Output::{Cancel, Start, Submit};
+        let (mut outputs, mut commands) = (Vec::new(), Vec::new());
+        self.standbys.step(self.now, input, leader, &mut outputs);
+        for output in outputs {
+            match output {
+                Submit(id, command) => commands.push((id, manager::io::Command::Standby(command))),
+                Start(operation) => self.out.push(Output::StartStandbyOperation(operation)),
+                Cancel(id) => self.out.push(Output::CancelStandbyOperation(id)),
+            }
+        }
+        commands
+    }
 }
 
 /// The queued input that [`Node::advance`] handles next.
@@ -119,6 +141,7 @@ impl Node {
             role: RoleState::new(manager.is_some()),
             manager: manager.map(|manager| Box::new(LocalManager::new(id, manager))),
             moves: Coordinator::default(),
+            standbys: standby::Coordinator::default(),
             address: None,
             rng: Rng::from_entropy(seed),
         }
@@ -194,6 +217,7 @@ impl Node {
                 out.push(proposals::refuse_non_manager(request));
             }
             (Input::Move(input), None) => drop(cx.step_moves(input, None)),
+            (Input::Standby(input), None) => drop(cx.step_standbys(input, None)),
             (_, None) => {}
         }
     }
@@ -228,6 +252,7 @@ impl Node {
             (None, cx) => {
                 cx.role.reconcile_log(cx.out);
                 cx.step_moves(volume_moves::io::Input::Tick, None);
+                cx.step_standbys(standby::io::Input::Tick, None);
             }
         }
         if self.peek().is_none() {
@@ -242,7 +267,10 @@ impl Node {
     pub fn deadline(&self, now: Time) -> Option<Time> {
         let manager = self.manager.as_ref().and_then(|it| it.deadline(now));
         let (worker, session) = (self.worker.queue.deadline(), self.session().deadline(now));
-        [manager, worker, session, self.moves.deadline()].into_iter().flatten().min()
+        [manager, worker, session, self.moves.deadline(), self.standbys.deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     #[must_use]
@@ -269,6 +297,11 @@ impl Node {
     #[must_use]
     pub const fn moves(&self) -> &Coordinator {
         &self.moves
+    }
+
+    #[must_use]
+    pub const fn standbys(&self) -> &standby::Coordinator {
+        &self.standbys
     }
 
     /// This node's tasks, for a leader whose store may be older, unless its epoch has ended.
@@ -335,10 +368,21 @@ impl Node {
         env: &'a dyn Environment,
         out: &'a mut Vec<Output>,
     ) -> (Option<&'a mut LocalManager>, Context<'a>) {
-        let Self { id, worker, manager, role, moves, address, rng } = self;
+        let Self { id, worker, manager, role, moves, standbys, address, rng } = self;
         (
             manager.as_deref_mut(),
-            Context { now, node: *id, address: *address, worker, role, moves, rng, env, out },
+            Context {
+                now,
+                node: *id,
+                address: *address,
+                worker,
+                role,
+                moves,
+                standbys,
+                rng,
+                env,
+                out,
+            },
         )
     }
 }

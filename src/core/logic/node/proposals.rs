@@ -45,6 +45,7 @@ pub(super) enum Purpose {
     /// The write of a new cluster's unlock key.
     Autolock,
     Move(Ticket),
+    Standby(u64),
     /// A failure is only logged.
     BestEffort,
 }

@@ -16,7 +16,7 @@ use crate::base::id::TaskId;
 use crate::logic::store::Store;
 use crate::logic::volumes::exclusive_volume;
 use crate::model::node::NodeState;
-use crate::model::service::{MountKind, OnDisconnect, PublishMode, TaskSpec};
+use crate::model::service::{MountKind, PublishMode, TaskSpec};
 use crate::model::task::{Task, TaskState};
 
 /// Whether an update keeps this outdated task until its successor is prepared.
@@ -109,7 +109,7 @@ fn has_local_data(spec: &TaskSpec) -> bool {
 /// device or a generic resource.
 fn has_exclusive_resource(task: &Task) -> bool {
     let (spec, container) = (&task.spec, &task.spec.container);
-    spec.on_disconnect == OnDisconnect::Stop
+    task.stops_on_disconnect()
         || spec.uses_host_network()
         || task.ports.iter().any(|port| port.mode == PublishMode::Host)
         || !container.devices.is_empty()

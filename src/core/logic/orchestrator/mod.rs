@@ -18,6 +18,7 @@ mod placement;
 mod reaper;
 mod replicated;
 mod restart;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -33,6 +34,7 @@ pub(crate) use self::nodes::{
 };
 pub use self::reaper::limit as history_limit;
 pub(crate) use self::restart::{BACKOFF_MAX, is_early_exit};
+pub(crate) use self::standby::execute as execute_standby_command;
 pub use self::transaction::Transaction;
 pub(crate) use self::transaction::{satisfies_constraints, status};
 pub(crate) use self::volumes::{

@@ -32,7 +32,7 @@ use crate::base::time::{Span, Time};
 use crate::logic::scheduler;
 use crate::logic::store::Store;
 use crate::model::node::{Availability, Node, NodeState};
-use crate::model::service::{OnDisconnect, Service, UpdateState};
+use crate::model::service::{Service, UpdateState};
 use crate::model::task::{LEASE, LEASE_MARGIN, Task, TaskState, TaskStatus};
 
 /// The tasks of a node that has been down this long are orphaned ([`orphan_all`]; swarmkit
@@ -318,21 +318,13 @@ fn replace_lost(
     tx.create(key, TaskState::Ready, Span::ZERO);
 }
 
-/// Whether the worker stops the task when it is disconnected.
-fn stops_on_disconnect(task: &Task) -> bool {
-    match task.spec.on_disconnect {
-        OnDisconnect::Keep => false,
-        OnDisconnect::Stop => true,
-    }
-}
-
 /// When the worker has certainly stopped a lost task; `None` if it keeps the task running.
 fn lease_expiry(
     tx: &Transaction<'_>,
     service_state: &mut ServiceState,
     id: TaskId,
 ) -> Option<Time> {
-    let task = tx.task(id).filter(|task| stops_on_disconnect(task))?;
+    let task = tx.task(id).filter(|task| task.stops_on_disconnect())?;
     let first = *service_state.down_since.entry(id).or_insert(tx.now.mono);
     let last_contact = task.node.and_then(|node| tx.last_contact(node)).unwrap_or(first);
     Some(last_contact + LEASE + LEASE_MARGIN)
@@ -362,7 +354,7 @@ pub(super) fn start_blocker(
     for id in ids {
         let Some(task) = tx.task(*id) else { continue };
         let live = task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
-        let exclusive = stops_on_disconnect(task);
+        let exclusive = task.stops_on_disconnect();
         let lost = tx.is_lost(task);
         let not_ready = task.node.is_some_and(|node| tx.node_state(node) != NodeState::Ready);
         if live && not_ready && volumes::is_on_claimed_node(tx, task) {
@@ -393,7 +385,7 @@ pub(super) fn start_blocker(
 
 /// Shuts down lost tasks that their workers must have stopped by now, so that a successor may run.
 pub(super) fn shut_down_expired(tx: &mut Transaction<'_>, ids: &[TaskId]) {
-    let is_dead = |task: &Task| tx.is_lost(task) && stops_on_disconnect(task) && task.should_run();
+    let is_dead = |task: &Task| tx.is_lost(task) && task.stops_on_disconnect() && task.should_run();
     let dead: Vec<TaskId> =
         ids.iter().copied().filter(|id| tx.task(*id).is_some_and(is_dead)).collect();
     for id in dead {
@@ -420,7 +412,7 @@ pub(crate) fn move_task(
     let mode = service.spec.mode;
     let is_movable = |task: &Task| {
         let is_running = task.is_active() && task.status.state == TaskState::Running;
-        is_running && !stops_on_disconnect(task) && !tx.is_outdated(task)
+        is_running && !task.stops_on_disconnect() && !tx.is_outdated(task)
     };
     let active = ids.iter().filter(|id| tx.task(**id).is_some_and(Task::is_active)).count();
     if mode.is_global() || mode.is_job() || active > 1 || !tx.task(id).is_some_and(is_movable) {

@@ -22,6 +22,7 @@ use crate::model::node::{Node, NodeDescription, NodeState};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::resource::Resource;
 use crate::model::service::{Labels, Mode, Service};
+use crate::model::standby::{self, Standby};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::{self, NodeVolume, VolumeRecord};
 use crate::model::volume_copy;
@@ -65,6 +66,9 @@ pub struct Transaction<'a> {
     moves: BTreeMap<u64, Option<VolumeMove>>,
     /// The store's volume moves, decoded on first use.
     stored_moves: OnceCell<Vec<VolumeMove>>,
+    /// The same for standbys.
+    standbys: BTreeMap<u64, Option<Standby>>,
+    stored_standbys: OnceCell<Vec<Standby>>,
     nodes: Option<Overlay<'a>>,
     pub(super) picker: AddressPicker,
     /// Cached until a task changes.
@@ -87,6 +91,8 @@ impl<'a> Transaction<'a> {
             volumes: BTreeMap::new(),
             moves: BTreeMap::new(),
             stored_moves: OnceCell::new(),
+            standbys: BTreeMap::new(),
+            stored_standbys: OnceCell::new(),
             nodes: None,
             picker: AddressPicker::default(),
             slots: None,
@@ -316,6 +322,7 @@ impl<'a> Transaction<'a> {
             adopted_from: None,
         };
         volumes::prepare_task(self, &mut task);
+        super::standby::prepare_task(self, &mut task);
         task
     }
 
@@ -365,6 +372,16 @@ impl<'a> Transaction<'a> {
         self.moves.insert(id, new);
     }
 
+    /// The standbys, without this transaction's changes.
+    pub(super) fn standbys(&self) -> &[Standby] {
+        self.stored_standbys.get_or_init(|| self.store.standbys())
+    }
+
+    /// Replaces or removes a standby.
+    pub(super) fn set_standby(&mut self, id: u64, new: Option<Standby>) {
+        self.standbys.insert(id, new);
+    }
+
     /// Deletes tasks marked for removal of which the worker holds at most a log, and undesired
     /// tasks that were never assigned.
     pub(super) fn delete_removed(&mut self, service: ServiceId) {
@@ -409,6 +426,11 @@ impl<'a> Transaction<'a> {
         for (id, record) in self.moves {
             let key = (volume_move::RESOURCE_KIND, id.to_string());
             let payload = record.map(|it| it.encode());
+            changes.extend(resource_change(self.store, self.rng, key, payload));
+        }
+        for (id, record) in self.standbys {
+            let (key, payload) =
+                ((standby::RESOURCE_KIND, id.to_string()), record.map(|it| it.encode()));
             changes.extend(resource_change(self.store, self.rng, key, payload));
         }
         if let Some(service) = self.service

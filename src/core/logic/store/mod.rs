@@ -20,6 +20,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use crate::base::collections::BTreeMap;
+use crate::model::standby::{self, Standby};
 
 pub use self::apply::{Applied, ApplyResult, Effect};
 pub use self::feed::Event;
@@ -289,6 +290,16 @@ impl Store {
             resources.filter_map(|it| VolumeMove::decode(&it.payload).ok()).collect();
         moves.sort_unstable_by_key(|it| it.id);
         moves
+    }
+
+    /// All standbys, oldest first.
+    #[must_use]
+    pub fn standbys(&self) -> Vec<Standby> {
+        let resources = self.resources().filter(|it| it.kind == standby::RESOURCE_KIND);
+        let mut all: Vec<_> =
+            resources.filter_map(|it| Standby::decode(&it.payload).ok()).collect();
+        all.sort_unstable_by_key(|it| it.id);
+        all
     }
 
     /// The holder of an address.

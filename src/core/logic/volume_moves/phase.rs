@@ -153,7 +153,8 @@ impl PhaseState {
                 job.last_error.iter_mut().for_each(|it| it.is_retryable = true)
             }
             (action, Err(failure)) => {
-                job.last_error = Some(describe(failure, leader));
+                let is_retryable = !matches!(failure, Failure::Refused(..));
+                job.last_error = Some(JobError { reason: failure.describe(leader), is_retryable });
                 // A copy that cannot be removed does not keep the others.
                 if !matches!(action, Action::RemoveSource { .. } | Action::Abort { .. }) {
                     job.actions.clear();
@@ -212,19 +213,20 @@ impl PhaseState {
     }
 }
 
-fn describe(failure: Failure, leader: &Manager) -> JobError {
-    let name = |node| leader.node_name(node);
-    let printable = |reason: String| -> String {
-        reason.chars().filter(|it| !it.is_control()).take(REASON_CHARS_MAX).collect()
-    };
-    let is_retryable = !matches!(failure, Failure::Refused(..));
-    let reason = match failure {
-        Failure::Disconnected(node) => format!("the connection to node {} was lost", name(node)),
-        Failure::Unavailable(node, reason) => {
-            format!("node {} is not available: {}", name(node), printable(reason))
+impl Failure {
+    /// The message for the user.
+    pub(crate) fn describe(self, leader: &Manager) -> String {
+        let name = |node| leader.node_name(node);
+        let printable = |reason: String| -> String {
+            reason.chars().filter(|it| !it.is_control()).take(REASON_CHARS_MAX).collect()
+        };
+        match self {
+            Self::Disconnected(node) => format!("the connection to node {} was lost", name(node)),
+            Self::Unavailable(node, reason) => {
+                format!("node {} is not available: {}", name(node), printable(reason))
+            }
+            Self::Refused(node, reason) => format!("node {}: {}", name(node), printable(reason)),
+            Self::Interrupted => "the transfer was interrupted".to_owned(),
         }
-        Failure::Refused(node, reason) => format!("node {}: {}", name(node), printable(reason)),
-        Failure::Interrupted => "the transfer was interrupted".to_owned(),
-    };
-    JobError { reason, is_retryable }
+    }
 }

@@ -36,7 +36,6 @@ use super::io::Output;
 use super::next_step::stop_grace;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::time::{Now, Span, Time};
-use crate::model::service::OnDisconnect;
 use crate::model::task::{LEASE, LEASE_GRACE_SHIM, Task};
 
 /// How long after startup to wait for a manager before resuming recovered tasks.
@@ -162,7 +161,7 @@ impl Session {
 /// The grace period that the shim of a leased task allows between the stop signal and SIGKILL.
 #[must_use]
 pub fn shim_grace(task: &Task) -> Option<Span> {
-    (task.spec.on_disconnect == OnDisconnect::Stop).then(|| stop_grace(task).min(LEASE_GRACE_SHIM))
+    task.stops_on_disconnect().then(|| stop_grace(task).min(LEASE_GRACE_SHIM))
 }
 
 impl Worker {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::health::{Health, HealthCheck};
 use super::io::{Exit, RecoveredContainer, RecoveredTask};
 use crate::base::time::{Now, Span, Time, Wall};
-use crate::model::service::{OnDisconnect, RestartCondition};
+use crate::model::service::RestartCondition;
 use crate::model::task::{Address, MESSAGE_PULLING, Task, TaskState, TaskStatus};
 
 /// Initial delay before retrying a failed action; doubles up to [`RETRY_MAX`].
@@ -292,7 +292,7 @@ impl TaskMachine {
 
     /// Whether the task must stop when the node loses contact with the managers.
     pub(super) fn is_leased(&self) -> bool {
-        self.task.spec.on_disconnect == OnDisconnect::Stop
+        self.task.stops_on_disconnect()
     }
 
     /// Whether the task is never restarted.

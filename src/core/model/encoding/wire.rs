@@ -60,6 +60,8 @@ impl Kind {
     pub const VOLUME_STAMP: Self = Self(110);
     /// The claims on a node's copies, and the copies that the user removed.
     pub const NODE_CLAIMS: Self = Self(111);
+    /// The restore points of a standby copy.
+    pub const STANDBY_STATE: Self = Self(112);
     /// The latest move of one volume from or to this node.
     pub const VOLUME_TRANSFER: Self = Self(97);
     /// Names of the volumes that a task uses.
@@ -132,6 +134,8 @@ impl Kind {
     pub(crate) const FENCE_RECORD: Self = Self(232);
     /// A move of volumes between nodes.
     pub(crate) const VOLUME_MOVE: Self = Self(215);
+    /// A standby copy of a group of volumes.
+    pub(crate) const STANDBY: Self = Self(216);
     /// The virtual IPs of the services on a node's networks.
     pub const VIRTUAL_IPS: Self = Self(221);
     // 256–: frames between nodes (`model::protocol::peer`).

@@ -21,6 +21,7 @@ pub mod reflect;
 pub mod restore;
 mod security_opt;
 pub mod service;
+pub mod standby;
 pub mod stats;
 pub mod stream;
 pub mod swarm;

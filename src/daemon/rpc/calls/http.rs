@@ -21,6 +21,7 @@ use crate::http_client::{self, Body, encode};
 use crate::model::engine::ErrorBody;
 use crate::model::engine::container::{ContainerInspect, ContainerSummary};
 use crate::model::engine::event::EventMessage;
+use crate::model::engine::standby::{RestorePoint, Standby};
 use crate::model::engine::task::PullStatus;
 
 /// Size limits of a node's pulls, of its containers, and of an event or an error. A larger response
@@ -28,6 +29,9 @@ use crate::model::engine::task::PullStatus;
 const PULLS_BYTES_MAX: u64 = 16 << 10;
 const CONTAINERS_BYTES_MAX: u64 = 8 << 20;
 const LINE_BYTES_MAX: u64 = 1 << 20;
+
+/// How long a node may take to list its restore points. The leader gets twice as long.
+const POINTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a node may take to accept an upgrade.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -78,6 +82,20 @@ impl RpcClient {
         let (signal, seconds) = (encode(signal), encode(seconds));
         let request = post(&format!("/containers/{id}/stop?signal={signal}&t={seconds}"));
         block_on(self.fetch(node, request, 0, timeout)).map(drop)
+    }
+
+    /// Blocks.
+    pub(crate) fn standbys(&self, leader: NodeId) -> io::Result<Vec<Standby>> {
+        let request = Request::get("/skep/standbys?local=1");
+        let body = block_on(self.fetch(leader, request, CONTAINERS_BYTES_MAX, 2 * POINTS_TIMEOUT))?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// Blocks.
+    pub(crate) fn restore_points(&self, node: NodeId, name: &str) -> io::Result<Vec<RestorePoint>> {
+        let request = Request::get(&*format!("/skep/restore-points?name={}", encode(name)));
+        let body = block_on(self.fetch(node, request, LINE_BYTES_MAX, POINTS_TIMEOUT))?;
+        Ok(serde_json::from_slice(&body)?)
     }
 
     /// Subscribes to the node's events.

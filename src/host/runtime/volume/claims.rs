@@ -44,6 +44,8 @@ pub(super) struct NodeClaims {
     persisted: Mutex<Option<(PathBuf, Record)>>,
     /// The file is damaged, and the leader has not sent the claims since.
     are_unknown: AtomicBool,
+    /// A leader has sent the claims since they were loaded.
+    are_confirmed: AtomicBool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +99,7 @@ impl Volumes {
     }
 
     fn replace_record(&self, record: Record, persisted: Option<(PathBuf, Record)>) {
+        self.claims.are_confirmed.store(false, Ordering::SeqCst);
         *self.claims.persisted.lock() = persisted;
         *self.claims.current.lock() = record;
         if let Err(err) = self.reindex_all() {
@@ -108,6 +111,7 @@ impl Volumes {
     pub(crate) fn set_claims(&self, claims: Claims) -> bool {
         let has_work = !claims.is_empty();
         let previous = std::mem::replace(&mut self.claims.current.lock().claims, claims);
+        self.claims.are_confirmed.store(true, Ordering::SeqCst);
         self.claims.are_unknown.swap(false, Ordering::SeqCst) || has_work || !previous.is_empty()
     }
 
@@ -126,6 +130,7 @@ impl Volumes {
             }
         }
         drop(persisted);
+        self.drop_indexes(&|name| record.claims.get(name).is_some_and(|it| it.has_standby));
         for volume in self.index.named() {
             if record.claims.get(&volume.name).and_then(|it| it.raise(volume.stamp)).is_some() {
                 let _guard = self.lock.lock();
@@ -147,6 +152,7 @@ impl Volumes {
     ) -> Result<(), RuntimeError> {
         let are_unknown = self.claims.are_unknown.load(Ordering::SeqCst);
         for name in names {
+            self.check_confirmed(name)?;
             if are_unknown && !is_anonymous(name) && self.get(name).is_none() {
                 return Err(RuntimeError::WrongData {
                     name: name.clone(),
@@ -179,6 +185,7 @@ impl Volumes {
                 || self.claims.current.lock().claims.contains_key(path)
         };
         for name in mounts.iter().filter_map(Mount::host_path).filter(is_claimed) {
+            self.check_confirmed(&name)?;
             let path = PathBuf::from(&name);
             let exists = move || {
                 require_mounted(&path)?;
@@ -187,6 +194,19 @@ impl Volumes {
             if !fs_timeout::run(Path::new(&name), &format!("the file system of {name}"), exists)? {
                 return Err(RuntimeError::WrongData { name, mismatch: Mismatch::Missing });
             }
+        }
+        Ok(())
+    }
+
+    /// Fails if a standby may have taken the claim while this node was off.
+    fn check_confirmed(&self, name: &str) -> Result<(), RuntimeError> {
+        let has_standby =
+            self.claims.current.lock().claims.get(name).is_some_and(|it| it.has_standby);
+        if has_standby && !self.claims.are_confirmed.load(Ordering::SeqCst) {
+            return Err(RuntimeError::WrongData {
+                name: name.to_owned(),
+                mismatch: Mismatch::Unconfirmed,
+            });
         }
         Ok(())
     }
@@ -318,7 +338,10 @@ mod tests {
     #[test]
     fn file_formats_are_stable() {
         let (stamp, node) = (Stamp { id: 300, generation: 2 }, Some(NodeId::new(2)));
-        let claims = Claims::from([("data".to_owned(), ClaimedCopy { stamp, generation: 3 })]);
+        let claims = Claims::from([(
+            "data".to_owned(),
+            ClaimedCopy { stamp, generation: 3, has_standby: false },
+        )]);
         let record = Record { node, claims, removed: vec![299] };
         let hex =
             |bytes: Vec<u8>| -> String { bytes.iter().map(|it| format!("{it:02x}")).collect() };

@@ -17,6 +17,7 @@ mod index;
 mod mounter;
 mod options;
 pub(super) mod size;
+mod standby;
 mod transfer;
 
 use std::path::{Path, PathBuf};
@@ -73,6 +74,7 @@ pub struct Volumes {
     trash_counter: AtomicU64,
     index: Index,
     claims: claims::NodeClaims,
+    standbys: standby::Standbys,
     mounter: Mounter,
     transfers: Arc<Transfers>,
 }
@@ -159,6 +161,7 @@ impl Volumes {
             trash_counter: AtomicU64::new(0),
             index: Index::new(),
             claims: claims::NodeClaims::default(),
+            standbys: standby::Standbys::default(),
             mounter,
         };
         volumes.clear_leftovers()?;

@@ -34,11 +34,12 @@ pub(super) struct Files {
     verify: bool,
 }
 
-struct Target {
-    file: File,
-    path: String,
-    size: u64,
-    metadata: Metadata,
+/// A regular file that is open for writing.
+pub(crate) struct Target {
+    pub(crate) file: File,
+    pub(crate) path: String,
+    pub(crate) size: u64,
+    pub(crate) metadata: Metadata,
 }
 
 struct Cursor {
@@ -177,7 +178,7 @@ impl Files {
 }
 
 impl Target {
-    fn error(&self, error: &io::Error) -> PassError {
+    pub(crate) fn error(&self, error: &io::Error) -> PassError {
         PassError::file("write", &self.path, error)
     }
 
@@ -193,7 +194,7 @@ impl Target {
     }
 
     /// Turns a range into a hole, or into zeros if the file system has no holes.
-    fn punch(&self, range: Range<u64>) -> io::Result<()> {
+    pub(crate) fn punch(&self, range: Range<u64>) -> io::Result<()> {
         let start = next_extent(&self.file, range.clone())?.start;
         if start == range.end {
             return Ok(());

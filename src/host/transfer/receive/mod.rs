@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, linkat, mkdirat, mknodat, symlinkat};
 
 use self::files::Files;
+pub(super) use self::files::Target;
 use super::PassError;
 use super::metadata::{Metadata, kind_of};
 use super::protocol::{Channel, FileKind, LinkKey, Message};
@@ -28,7 +29,7 @@ use crate::host::os::tree::remove_tree;
 const NAME_BYTES_MAX: usize = 255;
 
 /// The disk space that a new entry is assumed to take.
-const ENTRY_BYTES: u64 = 4 << 10;
+pub(super) const ENTRY_BYTES: u64 = 4 << 10;
 
 /// Makes the tree at `root` identical to the sender's, and syncs it. `root` must be open for
 /// reading. `scratch` is a path on the same file system, which is deleted before and afterwards.
@@ -212,7 +213,7 @@ impl Receiver<'_> {
 }
 
 /// Creates an empty file of this kind, and opens it with `O_PATH`.
-fn create(directory: &File, name: &[u8], kind: &FileKind) -> io::Result<File> {
+pub(super) fn create(directory: &File, name: &[u8], kind: &FileKind) -> io::Result<File> {
     let node = |file_type, device| mknodat(directory, name, file_type, Mode::RWXU, device);
     match kind {
         FileKind::Directory => mkdirat(directory, name, Mode::RWXU),
@@ -226,6 +227,6 @@ fn create(directory: &File, name: &[u8], kind: &FileKind) -> io::Result<File> {
     open_child_on_same_mount(directory, name)
 }
 
-fn remove(directory: &File, name: &[u8]) -> io::Result<()> {
+pub(super) fn remove(directory: &File, name: &[u8]) -> io::Result<()> {
     remove_tree(&descriptor_path(directory).join(OsStr::from_bytes(name)))
 }

@@ -2,6 +2,7 @@
 
 mod mutate;
 mod protocol;
+mod rounds;
 mod snapshot;
 
 use std::fs::{self, File};

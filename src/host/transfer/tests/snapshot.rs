@@ -83,3 +83,15 @@ fn extents(path: &Path) -> Vec<(i64, i64, u32)> {
     }
     extents
 }
+
+/// Like the comparison of [`assert_identical`], but a hole equals zeros.
+pub(super) fn without_holes(root: &Path) -> Vec<(PathBuf, String)> {
+    let describe = |(name, text): (PathBuf, String)| {
+        let (head, content) = text.rsplit_once(", content ").unwrap();
+        let read =
+            || crc32fast::hash(&fs::read(root.join(name.strip_prefix("/").unwrap())).unwrap());
+        let text = format!("{head} {:?}", (content != "None").then(read));
+        (name, text)
+    };
+    snapshot(root).into_iter().map(describe).collect()
+}

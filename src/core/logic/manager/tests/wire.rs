@@ -435,7 +435,7 @@ fn level_7_messages() {
     let mut golden = Golden::new(7);
     level_7_commands().into_iter().for_each(|command| golden.add_command(command));
     let (stamp, image_path) = (Stamp { id: 300, generation: 2 }, "/db".to_owned());
-    let claimed = ClaimedCopy { stamp, generation: 3 };
+    let claimed = ClaimedCopy { stamp, generation: 3, has_standby: false };
 
     let plain = assignments(sample::task());
     let sent = Assignments { claims: Some([("data".to_owned(), claimed)].into()), ..plain.clone() };

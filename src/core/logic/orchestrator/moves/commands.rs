@@ -114,7 +114,7 @@ fn advance(tx: &mut Transaction<'_>, mut current: VolumeMove) -> Result<(), Comm
                 return Err(CommandError::OutOfSequence);
             }
             move_claims(tx, &current.volumes, current.from, current.to);
-            require_moved_copies(tx, &current);
+            require_moved_copies(tx, current.id, &current.volumes, current.from, current.to);
             Phase::Committed
         }
         Phase::Committed => Phase::Published,
@@ -218,16 +218,22 @@ fn restore_source(tx: &mut Transaction<'_>, current: &VolumeMove) {
 }
 
 /// Ties the claims on the target to the copies that it will publish.
-fn require_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
-    let level = tx.store.node(current.to).map_or(0, |node| node.feature_level());
+pub(in crate::logic::orchestrator) fn require_moved_copies(
+    tx: &mut Transaction<'_>,
+    id: u64,
+    volumes: &[String],
+    from: NodeId,
+    to: NodeId,
+) {
+    let level = tx.store.node(to).map_or(0, |node| node.feature_level());
     if !tx.identifies_copies() || level < volume_copy::LEVEL {
         return;
     }
-    for name in &current.volumes {
+    for name in volumes {
         let mut record = tx.volume(name);
-        let source = tx.reported_volume(current.from, name).map(|it| it.stamp.generation);
+        let source = tx.reported_volume(from, name).map(|it| it.stamp.generation);
         record.generation = record.generation.max(source.unwrap_or(0));
-        record.issue_generation(current.to, Stamp::of_move(current.id, name));
+        record.issue_generation(to, Stamp::of_move(id, name));
         tx.set_volume(name, record);
     }
 }
@@ -258,7 +264,12 @@ fn was_aborted(tx: &Transaction<'_>, current: &VolumeMove) -> bool {
 }
 
 /// Makes the copies on `to` authoritative, and releases those on `from`.
-fn move_claims(tx: &mut Transaction<'_>, volumes: &[String], from: NodeId, to: NodeId) {
+pub(in crate::logic::orchestrator) fn move_claims(
+    tx: &mut Transaction<'_>,
+    volumes: &[String],
+    from: NodeId,
+    to: NodeId,
+) {
     let host = node_name(tx, to);
     for name in volumes {
         let mut record = tx.volume(name);

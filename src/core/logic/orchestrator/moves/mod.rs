@@ -6,8 +6,9 @@
 mod commands;
 mod plan;
 
-pub(super) use self::commands::abort_released;
 pub(crate) use self::commands::execute;
+pub(super) use self::commands::{abort_released, move_claims, require_moved_copies};
+use super::standby;
 use super::transaction::Transaction;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
@@ -16,14 +17,14 @@ use crate::logic::volumes::named_mounts;
 use crate::model::task::{Task, TaskState};
 use crate::model::volume_move::{Phase, VolumeMove};
 
-/// Stops the service's tasks on the source of a move, and creates their successors. The successors
-/// do not depend on the restart policy, because the tasks have not failed.
+/// Stops the service's tasks on the source of a move, or for a standby, and creates their
+/// successors. These do not depend on the restart policy, because the tasks have not failed.
 pub(super) fn stop_tasks(tx: &mut Transaction<'_>) {
     let slots = tx.slots();
     for (key, ids) in &slots.occupied {
         let must_stop = |task: &Task| {
             let may_run = task.is_active() || task.may_start(task.status.state);
-            may_run && is_on_source(tx, task, Phase::blocks_tasks)
+            may_run && (is_on_source(tx, task, Phase::blocks_tasks) || standby::must_stop(tx, task))
         };
         let stopped: Vec<_> =
             ids.iter().filter(|id| tx.task(**id).is_some_and(must_stop)).collect();
@@ -46,7 +47,7 @@ pub(super) fn delays_drain(tx: &Transaction<'_>, task: &Task) -> bool {
 
 /// Why a task must not be assigned yet. `task.node` is the node that it would get, if that is known.
 pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
-    named_mounts(&task.spec).find_map(|mount| {
+    let moving = named_mounts(&task.spec).find_map(|mount| {
         let name = mount.name_for(task);
         let current = tx.move_of(&name)?;
         let is_blocked = if current.phase.blocks_tasks() {
@@ -59,7 +60,8 @@ pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
             current.phase == Phase::Published && task.node == Some(current.from)
         };
         is_blocked.then(|| current.describe(&name))
-    })
+    });
+    moving.or_else(|| standby::blocker(tx, task))
 }
 
 /// The node that has just received the volume, and may not have reported it yet.

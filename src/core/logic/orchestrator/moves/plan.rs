@@ -5,6 +5,7 @@
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
+use crate::logic::orchestrator::standby;
 use crate::logic::orchestrator::transaction::{SlotKey, Transaction, satisfies_constraints};
 use crate::logic::orchestrator::volumes::{copies, group_members, is_remote, problem};
 use crate::logic::volumes::{NamedMount, local_data, named_mounts, shared_data};
@@ -181,6 +182,7 @@ impl Group {
                 "{host} accepts no tasks: run 'skep node update --availability active {host}'"
             ));
         }
+        self.volumes.iter().try_for_each(|name| standby::check_move(tx, name, to))?;
         self.check_binds(tx, to)?;
         for name in &self.volumes {
             let mounts =

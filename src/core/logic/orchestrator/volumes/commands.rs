@@ -6,8 +6,8 @@ use super::{
 };
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
-use crate::logic::orchestrator::moves;
 use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
+use crate::logic::orchestrator::{moves, standby};
 use crate::logic::volumes::named_mounts;
 use crate::model::name::Name;
 use crate::model::protocol::delivery::clean_path;
@@ -32,6 +32,7 @@ pub(crate) fn release(
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {
     check_not_moving(tx, name)?;
+    standby::check_release(tx, name, None)?;
     let mut record = tx.volume(name);
     let unavailable = |node: &NodeId| is_down(*node) || !is_available(tx, *node);
     let mut nodes = replaceable_nodes(tx, name, &record, None, unavailable)?;
@@ -88,6 +89,7 @@ fn choose(
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {
     check_not_moving(tx, name)?;
+    standby::check_release(tx, name, Some(to))?;
     let node = tx.store.node(to).ok_or_else(|| format!("node {to} not found"))?;
     let (mut record, host) = (tx.volume(name), node.display_name());
     if is_bind(name) && record.claims.is_empty() {

@@ -130,9 +130,9 @@ impl Merge {
             } else if is_awaited {
                 // The ID of the awaited copy was lost with the store. Any unused one takes its place.
                 let id = u64::try_from(unused_id % u128::from(u64::MAX)).map_or(1, |it| it + 1);
-                ClaimedCopy { stamp: Stamp { id, generation }, generation }
+                ClaimedCopy { stamp: Stamp { id, generation }, generation, has_standby: false }
             } else {
-                ClaimedCopy { stamp, generation }
+                ClaimedCopy { stamp, generation, has_standby: false }
             };
             let is_identified = is_bind(&name) || is_awaited || stamp.generation > 0;
             if self.level >= LEVEL && is_identified && !record.copies.contains_key(&node.id) {

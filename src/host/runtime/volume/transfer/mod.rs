@@ -25,13 +25,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::net::UnixStream;
 
-pub(super) use self::state::Transfers;
 use self::state::{Phase, State};
+pub(super) use self::state::{Transfers, sync_dir};
 use super::{DATA_DIR, Volumes, check_name};
 use crate::archive::open_child_on_same_mount;
 use crate::base::id::{ClusterId, TaskId};
 use crate::host::runtime::error::RuntimeError;
 use crate::host::transfer::{Channel, Message, Operation, PassError, Request};
+use crate::model::standby::NodeRequest;
 
 /// The directory in `volumes` with the states and staging copies.
 pub(super) const TRANSFERS_DIR: &str = "_transfers";
@@ -60,25 +61,30 @@ struct Session<'a> {
 }
 
 impl Volumes {
-    /// Serves one request of a manager. Returns the request if it succeeded.
+    /// Serves one request of a manager. Returns that of a move if it succeeded.
     pub(in crate::host::runtime) fn serve_transfer(
         &self,
         socket: &UnixStream,
         cluster: ClusterId,
         tasks: &dyn Tasks,
+        serve_standby: &dyn Fn(&NodeRequest, &mut Channel<'_>) -> Result<(), PassError>,
     ) -> Option<Request> {
         let (mut input, mut output) = (socket, socket);
         let mut channel = Channel::new(&mut input, &mut output);
         let result = channel.receive().and_then(|message| {
-            let Message::Request(request) = message else {
-                return Err(PassError::protocol("no request"));
+            let request = match message {
+                Message::Request(request) => request,
+                Message::Standby(request) => {
+                    return serve_standby(&request, &mut channel).map(|()| None);
+                }
+                _ => return Err(PassError::protocol("no request")),
             };
             check_name(&request.volume)?;
             let turn = self.transfers.take_turn(cluster, &request, socket)?;
             Session { volumes: self, tasks, cluster, id: request.id, name: &request.volume }
                 .run(request.operation, &mut channel)?;
             drop(turn);
-            Ok(request)
+            Ok(Some(request))
         });
         let response = match &result {
             Ok(_) => Message::Done,
@@ -88,7 +94,7 @@ impl Volumes {
         if let Err(error) = channel.send(&response).and_then(|()| channel.flush()) {
             log::debug!("cannot respond to a volume transfer request: {error}");
         }
-        result.inspect_err(|error| log::info!("a volume transfer request failed: {error}")).ok()
+        result.inspect_err(|error| log::debug!("a volume transfer request failed: {error}")).ok()?
     }
 
     /// Fails if a move is working on the volume right now.

@@ -25,6 +25,9 @@ const STATE_VERSION: u16 = 1;
 /// How long a request waits for the one that it replaces.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a user's request waits for a round.
+const TURN_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// A transfer without requests for this long is abandoned. Its ID no longer excludes lower ones,
 /// which a cluster uses again after it is restored from a backup.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3_600);
@@ -100,7 +103,7 @@ pub(super) struct Table {
 }
 
 /// The exclusive right to work on a volume's transfer.
-pub(super) struct Turn<'a> {
+pub(crate) struct Turn<'a> {
     transfers: &'a Transfers,
     volume: &'a str,
 }
@@ -144,8 +147,7 @@ impl Transfers {
         self.table.lock()
     }
 
-    /// Refuses a request of an older move. Otherwise ends the volume's request in progress, whose
-    /// manager may be gone, and waits for it.
+    /// Refuses a request of an older move. Otherwise takes over.
     pub(super) fn take_turn<'a>(
         &'a self,
         cluster: ClusterId,
@@ -159,22 +161,47 @@ impl Transfers {
             }
             _ => Ok(()),
         };
-        let table = self.lock();
-        check_id(&table)?;
-        if let Some(Some(previous)) = table.requests.get(volume)
-            && let Err(error) = previous.shutdown(Shutdown::Both)
-        {
-            log::debug!("cannot end the previous request for volume {volume}: {error}");
+        check_id(&self.lock())?;
+        let turn = self.take_over(volume, socket)?;
+        let checked = check_id(&self.lock());
+        checked.map(|()| turn)
+    }
+
+    /// Ends the request in progress, whose manager may be gone, and waits for it.
+    pub(crate) fn take_over<'a>(
+        &'a self,
+        subject: &'a str,
+        socket: &UnixStream,
+    ) -> Result<Turn<'a>, PassError> {
+        let socket = socket.try_clone().map_err(PassError::Connection)?;
+        if let Some(Some(previous)) = self.lock().requests.get(subject) {
+            log_err!(
+                debug,
+                previous.shutdown(Shutdown::Both),
+                "cannot end a request for {subject}"
+            );
         }
+        self.wait(subject, Some(socket), TAKEOVER_TIMEOUT)
+    }
+
+    /// Takes a turn that no manager can end.
+    pub(crate) fn wait_for_turn<'a>(&'a self, subject: &'a str) -> Result<Turn<'a>, PassError> {
+        self.wait(subject, None, TURN_TIMEOUT)
+    }
+
+    fn wait<'a>(
+        &'a self,
+        volume: &'a str,
+        socket: Option<UnixStream>,
+        timeout: Duration,
+    ) -> Result<Turn<'a>, PassError> {
         let is_taken = |table: &mut Table| table.requests.contains_key(volume);
-        let waited = self.request_ended.wait_timeout_while(table, TAKEOVER_TIMEOUT, is_taken);
+        let waited = self.request_ended.wait_timeout_while(self.lock(), timeout, is_taken);
         let (mut table, wait) = waited.unwrap_or_else(PoisonError::into_inner);
         if wait.timed_out() {
             return Err(PassError::Busy("an earlier request is still using the disk".to_owned()));
         }
-        check_id(&table)?;
-        let socket = socket.try_clone().map_err(PassError::Connection)?;
-        table.requests.insert(volume.to_owned(), Some(socket));
+        table.requests.insert(volume.to_owned(), socket);
         Ok(Turn { transfers: self, volume })
     }
 
@@ -226,6 +253,6 @@ impl Transfers {
     }
 }
 
-pub(super) fn sync_dir(path: &Path) -> Result<(), RuntimeError> {
+pub(crate) fn sync_dir(path: &Path) -> Result<(), RuntimeError> {
     HostDisk.sync_dir(path).context("sync", path)
 }

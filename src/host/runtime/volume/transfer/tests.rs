@@ -85,7 +85,9 @@ impl Node {
         let request = Message::Request(Request { id, volume: "db".to_owned(), operation });
         write_frame(&mut &ours, &request, &[]).unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(move || self.volumes.serve_transfer(&theirs, CLUSTER, self));
+            scope.spawn(move || {
+                self.volumes.serve_transfer(&theirs, CLUSTER, self, &|it, _| panic!("{it:?}"))
+            });
             let result = work(&ours);
             drop(ours);
             result

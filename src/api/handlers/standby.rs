@@ -1,0 +1,178 @@
+//! Lists and changes standby copies, and serves the restore points of this node.
+
+use super::{node, volume};
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::Reply;
+use crate::base::id::NodeId;
+use crate::base::time::Span;
+use crate::daemon::engine::Engine;
+use crate::daemon::error::RequestError;
+use crate::logic::manager::io::{Command, CommandError, View};
+use crate::logic::standby::io::Status;
+use crate::model::engine::standby as json;
+use crate::model::node::NodeState;
+use crate::model::standby::{Freshness, Goal, Settings, Standby, StandbyCommand};
+
+/// `GET /skep/standbys`. With `local`, a follower does not ask the leader.
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let view = engine.view()?;
+    let standbys =
+        if request.query.flag("local") { local(engine, &view) } else { all(engine, &view) };
+    Ok(Reply::json(&standbys))
+}
+
+/// The standbys as the leader knows them. Without its response, they have no status.
+pub(crate) fn all(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
+    let leader = view.leader.filter(|it| Some(*it) != view.node && !view.standbys.is_empty());
+    leader.and_then(|it| engine.peers().standbys(it).ok()).unwrap_or_else(|| local(engine, view))
+}
+
+fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
+    let statuses = if view.standbys.is_empty() { Vec::new() } else { engine.standby_status() };
+    let convert = |record: &Standby| {
+        let status = statuses.iter().find(|it| it.id == record.id).cloned().unwrap_or_default();
+        let mut standby = to_json(view, record, status);
+        standby.age = standby.age.or_else(|| age_of_newest_point(engine, view, record));
+        standby
+    };
+    view.standbys.iter().map(convert).collect()
+}
+
+/// Later rounds may have found no change, so the copy is at most this old.
+fn age_of_newest_point(engine: &dyn Engine, view: &View, record: &Standby) -> Option<u64> {
+    let is_ready =
+        view.nodes.iter().any(|(it, state)| it.id == record.node && *state == NodeState::Ready);
+    let name = record
+        .copied
+        .data
+        .first()
+        .filter(|_| is_ready && record.copied.freshness != Freshness::Incomplete)?;
+    let points = if view.node == Some(record.node) {
+        local_points(engine, name).ok()
+    } else {
+        engine.peers().restore_points(record.node, name).ok()
+    };
+    let time: jiff::Timestamp = points?.last()?.time.parse().ok()?;
+    // The time of a point is rounded up to a second.
+    u64::try_from(jiff::Timestamp::now().as_nanosecond() - time.as_nanosecond() + 1_000_000_000)
+        .ok()
+}
+
+/// `POST /skep/standbys`.
+pub(super) fn add(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let json::StandbyRequest { name, node, settings } = request.json()?;
+    let view = engine.view()?;
+    let node =
+        (!node.is_empty()).then(|| node::lookup(&view, &node).map(|it| it.id)).transpose()?;
+    send(engine, StandbyCommand::Add { name, node, settings: Settings::from(&settings) })
+}
+
+/// `DELETE /skep/standbys/{id}`.
+pub(super) fn remove(engine: &dyn Engine, id: &str) -> Result<Reply, ApiError> {
+    send(engine, StandbyCommand::Remove { id: number("the ID", id)? })
+}
+
+/// `POST /skep/standbys/{id}/promote`. Without `acceptLoss`, the last round has to succeed.
+pub(super) fn promote(
+    engine: &dyn Engine,
+    id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let goal = if request.query.flag("acceptLoss") { Goal::Promotion } else { Goal::Switchover };
+    send(engine, StandbyCommand::Begin { id: number("the ID", id)?, goal })
+}
+
+/// `POST /skep/standbys/{id}/restore?point=NUMBER`.
+pub(super) fn restore(
+    engine: &dyn Engine,
+    id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let goal = Goal::Restore(number("point", request.query.text("point"))?);
+    send(engine, StandbyCommand::Begin { id: number("the ID", id)?, goal })
+}
+
+/// `GET /skep/restore-points?name=NAME`.
+pub(super) fn points(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    Ok(Reply::json(&local_points(engine, request.query.text("name"))?))
+}
+
+/// `POST /skep/restore-points?name=NAME&point=NUMBER&into=VOLUME`. Responds when the volume exists.
+pub(super) fn restore_into(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let [name, point, into] = ["name", "point", "into"].map(|it| request.query.text(it));
+    engine.volume_data()?.restore_into(name, number("point", point)?, into)?;
+    engine.events().publish(Some(volume::event("create", into)));
+    Ok(Reply::json_with(201, &into))
+}
+
+fn local_points(engine: &dyn Engine, name: &str) -> Result<Vec<json::RestorePoint>, ApiError> {
+    let points = engine.volume_data()?.restore_points(name).into_iter();
+    Ok(points
+        .map(|it| json::RestorePoint {
+            number: it.number,
+            time: it.time.to_string(),
+            reason: it.reason.as_str().to_owned(),
+            bytes: it.bytes,
+        })
+        .collect())
+}
+
+fn number(what: &str, text: &str) -> Result<u64, ApiError> {
+    text.parse()
+        .map_err(|_error| ApiError::invalid(format!("{what} must be a number, not {text:?}")))
+}
+
+fn send(engine: &dyn Engine, command: StandbyCommand) -> Result<Reply, ApiError> {
+    match engine.command(Command::Standby(command)) {
+        Ok(_) => Ok(Reply::empty(204)),
+        // The usual conversions would use Docker's gRPC messages.
+        Err(RequestError::Refused(CommandError::Conflict(reason))) => {
+            Err(ApiError::new(409, reason))
+        }
+        Err(RequestError::Refused(CommandError::OutOfSequence)) => {
+            Err(ApiError::not_found("no such standby: see 'skep volume standby ls'"))
+        }
+        Err(failure) => Err(failure.into()),
+    }
+}
+
+fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
+    let name = |id: NodeId| {
+        let node = view.nodes.iter().find(|(it, _)| it.id == id);
+        node.map_or_else(|| format!("{id} (removed)"), |(it, _)| it.display_name())
+    };
+    let settings = record.settings;
+    json::Standby {
+        id: record.id.to_string(),
+        name: record.name.clone(),
+        data: record.copied.data.clone(),
+        holder_id: record.copied.holder.to_string(),
+        holder_name: name(record.copied.holder),
+        node_id: record.node.to_string(),
+        node_name: name(record.node),
+        state: record.state().to_owned(),
+        settings: json::StandbySettings {
+            interval: Some(settings.interval.as_nanos()),
+            failover_after: settings.failover_after.map(Span::as_nanos),
+            max_age: Some(settings.max_age().as_nanos()),
+            max_pause: Some(settings.max_pause.as_nanos()),
+            history_bytes: Some(settings.history_bytes),
+        },
+        age: status.last_round.map(|it| it.0.as_nanos()),
+        last_round: status.last_round.map(|(_, it)| json::StandbyRound {
+            number: status.rounds,
+            duration: status.duration.as_nanos(),
+            pause: it.pause.as_nanos(),
+            sent_bytes: it.sent_bytes,
+            files: it.size.files,
+            bytes: it.size.bytes,
+        }),
+        can_copy: status.can_copy,
+        problem: status.problem,
+        error: record.error.clone(),
+    }
+}

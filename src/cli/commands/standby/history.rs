@@ -1,0 +1,128 @@
+//! `volume history` and `volume restore`.
+
+use super::{PATH, ask, find, names, normalize, watch};
+use crate::base::escape;
+use crate::base::units::human_size_3;
+use crate::cli::args::standby::{History, Restore};
+use crate::cli::client::{Client, encode};
+use crate::cli::commands::service::logs::parse_time;
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::age;
+use crate::cli::output::format::{Listing, Row, row};
+use crate::model::engine::standby::RestorePoint;
+use crate::model::restore_point::Reason;
+use crate::model::volume::describe;
+
+/// How long the CLI waits for a new volume.
+const COPY_TIMEOUT_SECS: u64 = 24 * 3_600;
+
+const LISTING: Listing<'_> = Listing {
+    table: "{{.Time}}\t{{.Age}}\t{{.Size}}\t{{.Reason}}",
+    quiet: "{{.Time}}",
+    headings: &[("Time", "TIME"), ("Age", "AGE"), ("Size", "SIZE"), ("Reason", "REASON")],
+};
+
+/// The restore points that one node has.
+struct Points {
+    client: Client,
+    node: String,
+    path: String,
+    /// Oldest first, and never empty.
+    all: Vec<RestorePoint>,
+}
+
+impl Points {
+    fn fetch(client: &Client, name: &str, node: Option<&str>) -> Result<Self, CliError> {
+        let (client, node) = if node == Some("self") {
+            (client.clone(), "this node".to_owned())
+        } else {
+            let standby = find(client, name, node)?;
+            (client.on_node(&standby.node_id), standby.node_name)
+        };
+        let path = format!("/skep/restore-points?name={}", encode(name));
+        let all: Vec<RestorePoint> = client.get(&path)?;
+        if all.is_empty() {
+            return Err(plain(format!(
+                "{node} has no restore point of {}: see 'skep volume standby ls'",
+                describe(name)
+            )));
+        }
+        Ok(Self { client, node, path, all })
+    }
+
+    fn at(&self, time: Option<&str>) -> Result<&RestorePoint, CliError> {
+        let seconds =
+            time.map(|it| parse_time("at", it, age::now(), age::local_zone)).transpose()?;
+        let limit = seconds.and_then(|it| it.split('.').next()?.parse().ok()).unwrap_or(i64::MAX);
+        let found = self
+            .all
+            .iter()
+            .rfind(|it| age::parse_micros(&it.time).is_some_and(|it| it / 1_000_000 <= limit));
+        found.ok_or_else(|| {
+            plain(format!(
+                "the oldest restore point is of {}: see 'skep volume history'",
+                local_time(&self.all[0])
+            ))
+        })
+    }
+}
+
+pub(in crate::cli::commands) fn list(args: &History, ctx: &mut Context) -> Result<(), CliError> {
+    let points = Points::fetch(&ctx.client, &normalize(&args.volume), args.node.as_deref())?;
+    let to_row = |it: &RestorePoint| {
+        row([
+            ("Time", local_time(it)),
+            ("Age", age::ago(&it.time, age::now_micros())),
+            ("Size", human_size_3(it.bytes)),
+            ("Reason", it.reason.clone()),
+        ])
+    };
+    let rows: Vec<Row> = points.all.iter().rev().map(to_row).collect();
+    ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+}
+
+pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<(), CliError> {
+    let (name, node) = (normalize(&args.volume), args.node.as_deref());
+    if args.at.is_none() && args.into.is_none() {
+        return Err(plain("choose a restore point with --at: 'skep volume history' lists them"));
+    }
+    let points = Points::fetch(&ctx.client, &name, node)?;
+    let point = points.at(args.at.as_deref())?;
+    let (number, time) = (point.number, local_time(point));
+    if let Some(new) = &args.into {
+        ctx.print_error(&format!(
+            "Copying the state of {time} into a new volume on {}.",
+            points.node
+        ))?;
+        let path = format!("{}&point={number}&into={}", points.path, encode(new));
+        points.client.post_within::<String>(&path, COPY_TIMEOUT_SECS)?;
+        return ctx.print_line(new);
+    }
+    let standby = find(&ctx.client, &name, node)?;
+    let text = format!(
+        "This restarts the services of {} with the data of {time}.\nThe current state becomes a \
+         restore point.",
+        names(&standby)
+    );
+    ask(&text, args.force, ctx)?;
+    ctx.client.post_empty(&format!("{PATH}/{}/restore?point={number}", standby.id))?;
+    let last = watch(&standby, &|it| it.state != "restoring", ctx)?
+        .filter(|it| !matches!(&*it.state, "removing" | "promoting"));
+    let error =
+        last.map_or_else(|| "the standby was removed or promoted".to_owned(), |it| it.error);
+    if !error.is_empty() {
+        return Err(plain(format!("the restore failed: {}", escape::single_line(&error))));
+    }
+    let points = Points::fetch(&ctx.client, &name, node).map(|it| it.all).unwrap_or_default();
+    if let Some(point) = points.iter().rfind(|it| it.reason == Reason::Restore.as_str()) {
+        ctx.print_error(&format!("To undo this, restore again with --at {}", local_time(point)))?;
+    }
+    ctx.print_line(&name)
+}
+
+/// A time that `--at` accepts.
+fn local_time(point: &RestorePoint) -> String {
+    let time = point.time.parse::<jiff::Timestamp>().unwrap_or_default();
+    time.display_with_offset(age::local_zone().to_offset(time)).to_string()
+}

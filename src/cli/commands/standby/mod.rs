@@ -1,0 +1,306 @@
+//! `volume standby` and `volume promote`. The leader does the work; the CLI starts and watches it.
+
+pub(super) mod history;
+
+use std::time::{Duration, Instant};
+
+use crate::base::duration::format_duration;
+use crate::base::escape;
+use crate::base::units::{bytes_size, human_size_3};
+use crate::cli::args::standby::{Add, Promote, Rm, StandbyCommand};
+use crate::cli::client::query::resolve_node;
+use crate::cli::client::{Client, encode};
+use crate::cli::context::{Context, confirm};
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::text::capitalize;
+use crate::model::engine::node::Node;
+use crate::model::engine::standby::{Standby, StandbyRequest, StandbySettings};
+use crate::model::protocol::delivery::clean_path;
+use crate::model::standby::Settings;
+use crate::model::volume::{describe, is_bind};
+
+pub(super) const PATH: &str = "/skep/standbys";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long the CLI keeps watching while its manager fails to respond, as in an election.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+const LISTING: Listing<'_> = Listing {
+    table: "{{.Volumes}}\t{{.From}}\t{{.Node}}\t{{.State}}\t{{.Age}}\t{{.FailoverAfter}}\t{{.Problem}}",
+    quiet: "{{.Name}}",
+    headings: &[
+        ("Name", "NAME"),
+        ("Volumes", "VOLUMES"),
+        ("From", "IN USE ON"),
+        ("Node", "STANDBY"),
+        ("NodeID", "NODE ID"),
+        ("State", "STATE"),
+        ("Age", "AGE"),
+        ("Interval", "INTERVAL"),
+        ("FailoverAfter", "FAILOVER AFTER"),
+        ("MaxAge", "MAX AGE"),
+        ("MaxPause", "MAX PAUSE"),
+        ("HistorySize", "HISTORY SIZE"),
+        ("Size", "SIZE"),
+        ("Pause", "LAST PAUSE"),
+        ("Problem", "PROBLEM"),
+    ],
+};
+
+pub(super) fn run(command: StandbyCommand, ctx: &mut Context) -> Result<(), CliError> {
+    match command {
+        StandbyCommand::Add(args) => add(&args, ctx),
+        StandbyCommand::Ls(args) => {
+            let rows: Vec<Row> = fetch(&ctx.client)?.iter().map(standby_row).collect();
+            ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+        }
+        StandbyCommand::Rm(args) => remove(&args, ctx),
+    }
+}
+
+fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
+    let (name, node) = (normalize(&args.volume), node_id(&ctx.client, args.node.as_deref())?);
+    let is_meant = |it: &Standby| {
+        it.covers(&name)
+            && it.state != "removing"
+            && node.as_ref().is_none_or(|id| [&it.node_id, &it.holder_id].contains(&id))
+    };
+    let old = fetch(&ctx.client)?.into_iter().find(is_meant).unwrap_or_default().settings;
+    // A default maximum age follows a new interval.
+    let default_age = Settings { max_age: None, ..Settings::from(&old) }.max_age().as_nanos();
+    let set = |flag: Option<i64>, old: Option<u64>| {
+        let new = flag.map(u64::try_from).transpose();
+        new.map(|it| it.or(old)).map_err(|_error| plain("durations and sizes cannot be negative"))
+    };
+    let settings = StandbySettings {
+        interval: set(args.interval, old.interval)?,
+        failover_after: set(args.failover_after, old.failover_after)?.filter(|it| *it > 0),
+        max_age: set(args.max_age, old.max_age.filter(|it| *it != default_age))?,
+        max_pause: set(args.max_pause, old.max_pause)?,
+        history_bytes: set(args.history_size, old.history_bytes)?,
+    };
+    let fences = settings.failover_after.is_some() && old.failover_after.is_none();
+    ctx.client.post(
+        PATH,
+        &StandbyRequest { name: name.clone(), node: node.clone().unwrap_or_default(), settings },
+    )?;
+    let added = fetch(&ctx.client)?.into_iter().find(is_meant).ok_or_else(|| no_standby(&name))?;
+    ctx.print_error(&format!(
+        "{} keeps a copy of {} from {}.",
+        added.node_name,
+        names(&added),
+        added.holder_name
+    ))?;
+    if fences {
+        ctx.print_error(
+            "Its services restart once. From then on they stop while their node reaches no leader.",
+        )?;
+    }
+    if !args.detach && added.state == "incomplete" {
+        ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
+        let last = watch(&added, &|it| it.state != "incomplete" || !it.problem.is_empty(), ctx)?;
+        let last = last.ok_or_else(|| no_standby(&name))?;
+        if last.state == "incomplete" {
+            return Err(plain(format!(
+                "the first copy fails, and is being retried: {}",
+                escape::single_line(&last.problem)
+            )));
+        }
+    }
+    ctx.print_line(&name)
+}
+
+fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
+    let name = normalize(&args.volume);
+    let standby = find(&ctx.client, &name, args.node.as_deref())?;
+    let mut warning = format!(
+        "WARNING! This deletes the copy of {} on {}, with its restore points.",
+        names(&standby),
+        standby.node_name
+    );
+    if !standby.can_copy && !standby.problem.is_empty() {
+        warning +=
+            &format!("\nIt may be the only intact copy: {}", escape::single_line(&standby.problem));
+    }
+    if !args.force && !confirm(ctx, &warning)? {
+        return Err(plain("the standby was not removed"));
+    }
+    ctx.client.delete(&format!("{PATH}/{}", standby.id))?;
+    if let Some(left) = watch(&standby, &|it| !it.problem.is_empty(), ctx)? {
+        ctx.print_error(&format!(
+            "The copy will be deleted later: {}",
+            escape::single_line(&left.problem)
+        ))?;
+    }
+    ctx.print_line(&name)
+}
+
+pub(super) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError> {
+    let name = normalize(&args.volume);
+    let standby = find(&ctx.client, &name, args.node.as_deref())?;
+    let (from, to) = (&standby.holder_name, &standby.node_name);
+    if standby.state == "incomplete" {
+        return Err(plain(format!(
+            "the first copy on {to} is not complete: see 'skep volume standby ls'"
+        )));
+    }
+    let effect = if standby.can_copy {
+        format!("The services stop on {from}, and start on {to} once their last writes are copied.")
+    } else {
+        format!(
+            "WARNING! Newer writes will be lost: {}.\nIf {from} is only cut off, switch it off \
+             first, because its services may still be running.",
+            escape::single_line(&standby.problem)
+        )
+    };
+    let age = standby
+        .age
+        .map_or_else(|| "of unknown age".to_owned(), |_| format!("{} old", age(&standby)));
+    ask(
+        &format!(
+            "The copy of {} on {to} is {age}.\n{effect}\nIts restore points are deleted.",
+            names(&standby)
+        ),
+        args.force,
+        ctx,
+    )?;
+    ctx.client.post_empty(&format!(
+        "{PATH}/{}/promote?acceptLoss={}",
+        standby.id,
+        args.force || !standby.can_copy
+    ))?;
+    let error = watch(&standby, &|it| it.state != "promoting", ctx)?.map(|it| it.error);
+    let promoted = fetch(&ctx.client)?
+        .into_iter()
+        .find(|it| it.covers(&name) && it.holder_id == standby.node_id);
+    if promoted.is_none() {
+        let error = error.unwrap_or_else(|| "it was removed".to_owned());
+        return Err(plain(format!(
+            "the standby was not promoted: {}",
+            escape::single_line(&error)
+        )));
+    }
+    ctx.print_error(&format!("The services start on {to}. {from} becomes the standby, and keeps its old files until you remove them."))?;
+    ctx.print_line(&name)
+}
+
+pub(super) fn fetch(client: &Client) -> Result<Vec<Standby>, CliError> {
+    client.get(PATH).map_err(|error| match error.is_not_found() {
+        true => plain("this daemon has no standby copies: upgrade skep on its node"),
+        false => error,
+    })
+}
+
+/// The age of the copy, rounded up to seconds. Empty if it is unknown.
+pub(super) fn age(standby: &Standby) -> String {
+    duration(standby.age.map(|it| it.next_multiple_of(1_000_000_000)))
+}
+
+fn duration(nanos: Option<u64>) -> String {
+    nanos.and_then(|it| i64::try_from(it).ok()).map(format_duration).unwrap_or_default()
+}
+
+/// Prints what a command will do, and fails unless the user agrees.
+fn ask(text: &str, force: bool, ctx: &mut Context) -> Result<(), CliError> {
+    if force {
+        return ctx.print_error(text);
+    }
+    if confirm(ctx, text)? { Ok(()) } else { Err(plain("nothing was changed")) }
+}
+
+/// Polls until the standby is done or gone, and prints what it waits for.
+fn watch(
+    standby: &Standby,
+    is_done: &dyn Fn(&Standby) -> bool,
+    ctx: &mut Context,
+) -> Result<Option<Standby>, CliError> {
+    let (mut responded, mut printed) = (Instant::now(), String::new());
+    loop {
+        match fetch(&ctx.client).map(|all| all.into_iter().find(|it| it.id == standby.id)) {
+            Ok(Some(current)) if !is_done(&current) => {
+                responded = Instant::now();
+                if !current.problem.is_empty() && current.problem != printed {
+                    ctx.print_error(&format!(
+                        "Waiting: {}",
+                        escape::single_line(&current.problem)
+                    ))?;
+                    printed = current.problem;
+                }
+            }
+            Ok(last) => return Ok(last),
+            Err(_) if responded.elapsed() < OUTAGE_MAX => {}
+            Err(error) => {
+                return Err(plain(format!(
+                    "{error}\nThe leader continues: see 'skep volume standby ls'"
+                )));
+            }
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliError> {
+    let mut found = fetch(client)?;
+    found.retain(|it| it.covers(name) && it.state != "removing");
+    let choices = found.iter().map(|it| match it.age {
+        Some(_) => format!("{} ({} old)", it.node_name, age(it)),
+        None => it.node_name.clone(),
+    });
+    let choices = choices.collect::<Vec<_>>().join(", ");
+    // A removed node can be named only by its ID.
+    let known = node.filter(|node| found.iter().any(|it| it.node_id == *node));
+    if let Some(id) = known.map_or_else(|| node_id(client, node), |id| Ok(Some(id.to_owned())))? {
+        found.retain(|it| it.node_id == id);
+    }
+    match found.pop() {
+        Some(standby) if found.is_empty() => Ok(standby),
+        _ if choices.is_empty() => Err(no_standby(name)),
+        _ => Err(plain(format!("name a node with a standby of {}: {choices}", describe(name)))),
+    }
+}
+
+fn node_id(client: &Client, node: Option<&str>) -> Result<Option<String>, CliError> {
+    let Some(node) = node else { return Ok(None) };
+    Ok(Some(client.get::<Node>(&format!("/nodes/{}", encode(&resolve_node(client, node)?)))?.id))
+}
+
+fn no_standby(name: &str) -> CliError {
+    plain(format!("{} has no standby: see 'skep volume standby ls'", describe(name)))
+}
+
+fn normalize(name: &str) -> String {
+    if is_bind(name) { clean_path(name) } else { name.to_owned() }
+}
+
+fn names(standby: &Standby) -> String {
+    escape::single_line(&standby.data.join(", ")).to_string()
+}
+
+fn standby_row(standby: &Standby) -> Row {
+    let (settings, round) = (&standby.settings, standby.last_round.as_ref());
+    let failure = (!standby.error.is_empty())
+        .then(|| format!("the last promotion or restore failed: {}", standby.error));
+    let problems = [standby.problem.clone()].into_iter().filter(|it| !it.is_empty()).chain(failure);
+    row([
+        ("Name", standby.name.clone()),
+        ("Volumes", standby.data.join(",")),
+        ("From", standby.holder_name.clone()),
+        ("Node", standby.node_name.clone()),
+        ("NodeID", standby.node_id.clone()),
+        ("State", capitalize(&standby.state)),
+        ("Age", age(standby)),
+        ("Interval", duration(settings.interval)),
+        (
+            "FailoverAfter",
+            settings.failover_after.map_or_else(|| "never".to_owned(), |it| duration(Some(it))),
+        ),
+        ("MaxAge", duration(settings.max_age)),
+        ("MaxPause", duration(settings.max_pause)),
+        ("HistorySize", settings.history_bytes.map(bytes_size).unwrap_or_default()),
+        ("Size", round.map(|it| human_size_3(it.bytes)).unwrap_or_default()),
+        ("Pause", duration(round.map(|it| it.pause.next_multiple_of(1_000_000)))),
+        ("Problem", problems.collect::<Vec<_>>().join("; ")),
+    ])
+}

@@ -1,0 +1,247 @@
+//! Adds standbys and changes their phases. Each command becomes one log entry.
+
+use crate::base::collections::BTreeSet;
+use crate::base::id::NodeId;
+use crate::logic::manager::io::CommandError;
+use crate::logic::orchestrator::moves::{move_claims, require_moved_copies};
+use crate::logic::orchestrator::transaction::Transaction;
+use crate::logic::standby::plan::{Plan, node_name};
+use crate::model::node::NodeState;
+use crate::model::standby::{
+    Copied, Freshness, Goal, Phase, STANDBYS_MAX, Settings, Standby, StandbyCommand,
+};
+use crate::model::task::{LEASE, LEASE_MARGIN};
+use crate::model::volume::{describe, is_bind};
+use crate::model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
+
+/// Validates a command, and writes its changes to the transaction.
+///
+/// # Errors
+/// `OutOfSequence` if the standby or its phase is gone. `Conflict` has a message for the user.
+pub(crate) fn execute(
+    tx: &mut Transaction<'_>,
+    command: StandbyCommand,
+) -> Result<(), CommandError> {
+    use StandbyCommand::{Abort, Add, Advance, Begin, Remove, Update};
+    let found = tx.standbys().iter().find(|it| match &command {
+        Add { .. } => false,
+        Remove { id } | Begin { id, .. } => it.id == *id,
+        Update { step, .. } | Advance { step } | Abort { step, .. } => it.step == *step,
+    });
+    let record = found.cloned().ok_or(CommandError::OutOfSequence);
+    let result = match command {
+        Add { name, node, settings } => add(tx, &name, node, settings)
+            .map_err(|reason| format!("cannot add a standby for {}: {reason}", describe(&name))),
+        Remove { .. } => remove(tx, record?),
+        Begin { goal, .. } => begin(tx, record?, goal),
+        Update { copied, .. } => put(tx, Standby { copied, ..record? }),
+        Advance { .. } => advance(tx, record?),
+        Abort { error, .. } => abort(tx, record?, error),
+    };
+    result.map_err(CommandError::Conflict)
+}
+
+fn add(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    node: Option<NodeId>,
+    settings: Settings,
+) -> Result<(), String> {
+    settings.check()?;
+    let (lost, mut existing): (Vec<_>, Vec<_>) = tx
+        .standbys()
+        .iter()
+        .filter(|it| it.covers(name))
+        .cloned()
+        .partition(|it| tx.store.node(it.node).is_none());
+    lost.iter().filter(|it| it.phase == Phase::Copying).for_each(|it| tx.set_standby(it.id, None));
+    // After a promotion, the node that a script or a Compose file names is the holder.
+    existing.retain(|it| node.is_none_or(|node| node == it.node || node == it.copied.holder));
+    if !existing.is_empty() {
+        return existing.into_iter().try_for_each(|it| put(tx, Standby { settings, ..it }));
+    }
+    if tx.standbys().len() >= STANDBYS_MAX {
+        return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one"));
+    }
+    let holders: BTreeSet<NodeId> = tx.volume(name).claims.iter().map(|it| it.node).collect();
+    let holder = match Vec::from_iter(holders)[..] {
+        [holder] if node == Some(holder) => return Err(format!("it is on {}: choose another node", node_name(tx.store, holder))),
+        [holder] => holder,
+        [] => return Err("no service has claimed it: start a service that writes to it, and see 'skep volume ls --cluster --binds'".to_owned()),
+        _ => return Err("services use separate copies on several nodes: give each its own name".to_owned()),
+    };
+    let nodes = tx.store.nodes().map(|it| it.id);
+    let mut nodes: Vec<_> =
+        nodes.filter(|it| *it != holder && node.is_none_or(|node| node == *it)).collect();
+    nodes.sort_by_key(|node| tx.standbys().iter().filter(|it| it.node == *node).count());
+    let (id, mut refusal) = (next_step(tx), "the swarm has no other node: join one".to_owned());
+    for node in nodes {
+        let copied = Copied {
+            holder,
+            data: vec![name.to_owned()],
+            images: <_>::default(),
+            freshness: Freshness::Incomplete,
+        };
+        let record = Standby {
+            id,
+            step: id,
+            name: name.to_owned(),
+            node,
+            settings,
+            copied,
+            phase: Phase::Copying,
+            error: String::new(),
+        };
+        let plan = Plan::of(tx.store, &record);
+        let is_deleting = tx.standbys().iter().any(|it| it.node == node && it.name == name);
+        let deleting =
+            is_deleting.then(|| "its previous copy is being deleted: try again".to_owned());
+        match plan
+            .round_problem
+            .or(plan.promotion_problem)
+            .or(check_ready(tx, node).err())
+            .or(deleting)
+        {
+            Some(problem) => refusal = problem,
+            None => return put(tx, Standby { copied: plan.wanted, ..record }),
+        }
+    }
+    Err(refusal)
+}
+
+fn remove(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
+    match record.phase {
+        Phase::Restoring => Err("a restore is changing the files, and only the standby has a complete copy: wait for the restore, or promote the standby".to_owned()),
+        // The claims name this copy, so its files stay.
+        Phase::Publishing => {
+            tx.set_standby(record.id, None);
+            Ok(())
+        }
+        _ => enter(tx, record, Phase::Removing),
+    }
+}
+
+fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<(), String> {
+    let plan = Plan::of(tx.store, &record);
+    // A restore that its holder cannot finish must not get a last round.
+    let is_stranded = record.phase == Phase::Restoring
+        && goal == Goal::Promotion
+        && check_ready(tx, record.copied.holder).is_err();
+    if record.phase != Phase::Copying && !is_stranded {
+        return Err(format!("the standby is {}: see 'skep volume standby ls'", record.state()));
+    }
+    if record.copied.freshness == Freshness::Incomplete {
+        return Err("the first copy is not complete: see 'skep volume standby ls'".to_owned());
+    }
+    check_ready(tx, record.node)?;
+    let problem = match goal {
+        Goal::Promotion => plan.promotion_problem,
+        Goal::Failover => plan.failover_problem(&record),
+        Goal::Switchover | Goal::Restore(_) => {
+            check_ready(tx, plan.wanted.holder)?;
+            check_updates(tx, &record).filter(|_| goal == Goal::Switchover).map_or(Ok(()), Err)?;
+            record.copied.data = plan.wanted.data;
+            plan.round_problem.or(plan.promotion_problem.filter(|_| goal == Goal::Switchover))
+        }
+    };
+    problem.map_or(Ok(()), Err)?;
+    (record.copied.holder, record.error) = (plan.wanted.holder, String::new());
+    if is_stranded { switch_claims(tx, record) } else { enter(tx, record, Phase::Stopping(goal)) }
+}
+
+/// A switchover would replace a working task with one whose spec is untested, or is known to fail.
+fn check_updates(tx: &Transaction<'_>, record: &Standby) -> Option<String> {
+    tx.store.tasks_of_node(record.copied.holder).filter(|it| it.is_active()).find_map(|task| {
+        let service = tx.service_of(task).filter(|it| task.is_outdated(it))?;
+        let text = format!(
+            "the update of service {} is not complete: wait for it, or roll it back",
+            service.spec.name
+        );
+        super::uses(Some(service), task, record).then_some(text)
+    })
+}
+
+fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> {
+    let holder = record.copied.holder;
+    match record.phase {
+        Phase::Stopping(goal) => {
+            let plan = Plan::of(tx.store, &record);
+            let has_lease =
+                tx.last_contact(holder).is_some_and(|it| tx.now.mono < it + LEASE + LEASE_MARGIN);
+            let unfenced = plan.unfenced.filter(|_| goal != Goal::Promotion);
+            if let Some(service) =
+                plan.running.filter(|_| has_lease || check_ready(tx, holder).is_ok()).or(unfenced)
+            {
+                return Err(format!("service {service} may still be running"));
+            }
+            match (goal, plan.promotion_problem) {
+                (Goal::Restore(_), _) => enter(tx, record, Phase::Restoring),
+                (_, Some(problem)) => abort(tx, record, problem),
+                (_, None) => switch_claims(tx, record),
+            }
+        }
+        Phase::Publishing => {
+            tx.set_standby(record.id, None);
+            (record.id, record.copied.holder, record.node) = (next_step(tx), record.node, holder);
+            record.copied.freshness = Freshness::Incomplete;
+            enter(tx, record, Phase::Copying)
+        }
+        Phase::Copying | Phase::Restoring | Phase::Removing => abort(tx, record, String::new()),
+    }
+}
+
+/// Gives the standby the claims and a new generation, and releases the holder's copies.
+fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
+    let (from, to) = (record.copied.holder, record.node);
+    let volumes = Vec::from_iter(record.copied.data.iter().filter(|it| !is_bind(it)).cloned());
+    move_claims(tx, &volumes, from, to);
+    require_moved_copies(tx, next_step(tx), &volumes, from, to);
+    let store = tx.store;
+    for (path, old) in store.volumes().filter(|(name, _)| is_bind(name)) {
+        let is_copied = record
+            .copied
+            .data
+            .iter()
+            .any(|it| it.len() <= path.len() && crate::model::local_data::overlaps(it, &path));
+        if is_copied && old.is_claimed_on(from) {
+            move_claims(tx, std::slice::from_ref(&path), from, to);
+            let mut moved = tx.volume(&path);
+            moved.released.clear();
+            if let Some(copy) = moved.copies.remove(&from) {
+                moved.copies.insert(to, copy);
+            }
+            tx.set_volume(&path, moved);
+        }
+    }
+    enter(tx, record, Phase::Publishing)
+}
+
+fn abort(tx: &mut Transaction<'_>, record: Standby, mut error: String) -> Result<(), String> {
+    if matches!(record.phase, Phase::Removing | Phase::Publishing) {
+        tx.set_standby(record.id, None);
+        return Ok(());
+    }
+    error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    enter(tx, Standby { error, ..record }, Phase::Copying)
+}
+
+fn check_ready(tx: &Transaction<'_>, node: NodeId) -> Result<(), String> {
+    if tx.store.node(node).is_some() && tx.node_state(node) == NodeState::Ready {
+        return Ok(());
+    }
+    Err(format!("{} is not connected: see 'skep node ls'", node_name(tx.store, node)))
+}
+
+fn next_step(tx: &Transaction<'_>) -> u64 {
+    tx.store.cluster().map_or(0, |cluster| cluster.epoch << EPOCH_SHIFT) | tx.index
+}
+
+fn enter(tx: &mut Transaction<'_>, record: Standby, phase: Phase) -> Result<(), String> {
+    put(tx, Standby { step: next_step(tx), phase, ..record })
+}
+
+fn put(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
+    record.encode().map_err(|error| error.to_string())?;
+    tx.set_standby(record.id, Some(record));
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! The orchestrator's part of standby copies. [`crate::logic::standby`] describes the protocol.
+//!
+//! This file stops, holds back and fences tasks. [`commands`] changes the records.
+
+mod commands;
+
+pub(crate) use self::commands::execute;
+use super::transaction::Transaction;
+use crate::base::id::NodeId;
+use crate::logic::standby::plan::{node_name, uses};
+use crate::model::node::NodeState;
+use crate::model::service::OnDisconnect;
+use crate::model::standby::{Freshness, LABEL_FENCED, Standby};
+use crate::model::task::Task;
+use crate::model::volume::describe;
+
+/// Gives a new task a lease if its data fails over automatically.
+pub(super) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {
+    task.service_labels.remove(LABEL_FENCED);
+    if needs_fence(tx, task) {
+        task.service_labels.insert(LABEL_FENCED.to_owned(), "true".to_owned());
+    }
+}
+
+/// Whether a task has to be replaced: for a promotion or a restore, or to gain or lose its lease,
+/// which its shim learns only at the start.
+pub(super) fn must_stop(tx: &Transaction<'_>, task: &Task) -> bool {
+    let Some(node) = task.node.filter(|_| task.is_assigned()) else { return false };
+    let has_wrong_lease = task.service_labels.contains_key(LABEL_FENCED) != needs_fence(tx, task)
+        && tx.node_state(node) == NodeState::Ready
+        && !tx.service().spec.mode.is_job()
+        && !tx.is_outdated(task);
+    has_wrong_lease
+        || of_task(tx, task).any(|it| it.phase.blocks_tasks() && it.copied.holder == node)
+}
+
+/// Why a task must not be assigned yet.
+pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
+    of_task(tx, task).find_map(|record| {
+        let (image, subject) = (&task.spec.container.image, describe(&record.name));
+        let is_update = record.copied.freshness != Freshness::Incomplete
+            && *image == tx.service().spec.task.container.image
+            && record.copied.images.get(task.service_name.as_str()).is_some_and(|it| it != image)
+            && task.node == Some(record.copied.holder);
+        if record.phase.blocks_tasks() {
+            return Some(format!("the standby of {subject} is {}", record.state()));
+        }
+        is_update.then(|| format!("waiting for a restore point of {subject}"))
+    })
+}
+
+/// Fails if the user would give up data that a standby could replace, or that it is working on.
+pub(super) fn check_release(
+    tx: &Transaction<'_>,
+    name: &str,
+    kept: Option<NodeId>,
+) -> Result<(), String> {
+    check_idle(tx, name)?;
+    let keeps_claim = kept.is_some_and(|node| tx.volume(name).is_claimed_on(node));
+    let is_usable = |it: &&Standby| {
+        it.copied.freshness != Freshness::Incomplete && tx.store.node(it.node).is_some()
+    };
+    match tx.standbys().iter().filter(is_usable).find(|it| it.covers(name) && !keeps_claim) {
+        Some(record) => Err(format!(
+            "{} has a standby on {}: use that copy with 'skep volume promote {name}', or first \
+             delete it with 'skep volume standby rm {name}'",
+            describe(name),
+            node_name(tx.store, record.node)
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Fails if the volume must not move to this node.
+pub(super) fn check_move(tx: &Transaction<'_>, name: &str, to: NodeId) -> Result<(), String> {
+    if tx.standbys().iter().any(|it| it.covers(name) && it.node == to) {
+        let host = node_name(tx.store, to);
+        return Err(format!(
+            "{host} is its standby: run 'skep volume promote {name} {host}' instead"
+        ));
+    }
+    check_idle(tx, name)
+}
+
+fn check_idle(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
+    let busy = tx.standbys().iter().find(|it| it.covers(name) && it.phase.blocks_tasks());
+    busy.map_or(Ok(()), |it| {
+        Err(format!(
+            "the standby of {} is {}: see 'skep volume standby ls'",
+            describe(name),
+            it.state()
+        ))
+    })
+}
+
+fn needs_fence(tx: &Transaction<'_>, task: &Task) -> bool {
+    task.spec.on_disconnect == OnDisconnect::Keep
+        && of_task(tx, task).any(|it| it.settings.failover_after.is_some())
+}
+
+fn of_task<'a>(tx: &'a Transaction<'_>, task: &'a Task) -> impl Iterator<Item = &'a Standby> {
+    tx.standbys().iter().filter(|it| uses(tx.service_of(task), task, it))
+}

@@ -1,0 +1,74 @@
+//! The inputs and outputs of the [`Coordinator`](super::Coordinator).
+
+use crate::base::id::NodeId;
+use crate::base::time::Span;
+use crate::logic::manager::io::CommandError;
+use crate::logic::volume_moves::io::Failure;
+use crate::model::standby::{NodeAction, NodeRequest, Round, StandbyCommand, Summary};
+
+/// Each `id` is that of a standby.
+#[derive(Debug)]
+pub enum Input {
+    /// The deadline has passed, or the store, a node's state or the leadership may have changed.
+    Tick,
+    /// The manager's response to an [`Output::Submit`].
+    Reply { id: u64, result: Result<(), CommandError> },
+    /// The running operation has ended. Only a round has a summary other than the default.
+    Finished { id: u64, result: Result<Summary, Failure> },
+}
+
+#[derive(Debug)]
+pub enum Output {
+    /// Passes a command to this node's manager. It is neither forwarded nor retried.
+    Submit(u64, StandbyCommand),
+    /// Starts an operation, which must end with [`Input::Finished`]. A standby has one at a time.
+    Start(Operation),
+    /// Ends the operation of this standby early, if possible.
+    Cancel(u64),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Operation {
+    pub id: u64,
+    pub step: u64,
+    pub name: String,
+    pub data: Vec<String>,
+    pub holder: NodeId,
+    pub standby: NodeId,
+    pub action: Action,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    Round(Round),
+    /// Copies the changes that lead to this restore point from the standby to the holder.
+    StageRestore(u64),
+    OnHolder(NodeAction),
+    OnStandby(NodeAction),
+    /// Has the standby fetch an image.
+    Prefetch(String),
+}
+
+impl Operation {
+    #[must_use]
+    pub fn request(&self, action: NodeAction) -> NodeRequest {
+        let Self { id, step, name, data, .. } = self.clone();
+        NodeRequest { id, step, name, data, action }
+    }
+}
+
+/// What only the leader knows about a standby.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    pub id: u64,
+    /// The age of the copy and the round that made it, if that was under this leader.
+    pub last_round: Option<(Span, Summary)>,
+    /// How many rounds have ended under this leader.
+    pub rounds: u64,
+    /// Of the last one.
+    pub duration: Span,
+    /// Whether a last round is expected to succeed.
+    pub can_copy: bool,
+    /// What keeps the copy from being current or usable.
+    pub problem: String,
+}

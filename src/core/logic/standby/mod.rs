@@ -1,0 +1,127 @@
+//! The leader's coordinator of standby copies.
+//!
+//! A standby is a record in the store. As with a move, the coordinator does the work of the
+//! record's phase, and then sends a command that names that phase by its step.
+//!
+//! ```text
+//! phase       tasks          claims    the coordinator's work
+//! Copying     on the holder  holder    a round in each interval, and before an image update
+//! Stopping    stop and wait  holder    waits for the tasks or their leases; a last round if possible;
+//!                                      checks the copy, or sends the holder the changes of a restore
+//! Publishing  wait           standby   turns the copy into volumes; the nodes then swap their roles
+//! Restoring   wait           holder    has the holder apply those changes
+//! Removing    on the holder  holder    deletes the copy
+//! ```
+//!
+//! Rounds are not logged. The store records only that a copy has fallen behind or caught up, like
+//! Kafka's set of in-sync replicas. A new leader therefore knows whether it may fail over.
+//!
+//! **Invariants:** only a complete round is published. In a failover, the claims switch only after
+//! every task on the holder has stopped or lost its lease. After a restart, a node starts no task on
+//! data with a standby until a leader has confirmed the claim.
+
+pub mod io;
+pub(crate) mod plan;
+mod rounds;
+mod tracker;
+
+use self::io::{Input, Output, Status};
+use self::plan::Plan;
+use self::tracker::Tracker;
+use crate::base::time::{Now, Time};
+use crate::logic::manager::Manager;
+
+/// The most operations that run at once, apart from those that tasks wait for. Others wait.
+const OPERATIONS_MAX: usize = 8;
+
+/// The state machine. It outlives a leadership, because a cancelled operation may.
+#[derive(Debug, Default)]
+pub struct Coordinator {
+    /// The leader's store index at the last step.
+    seen: Option<u64>,
+    trackers: Vec<Tracker>,
+    /// The standbys with a running operation, also a cancelled one.
+    running: Vec<u64>,
+    deadline: Option<Time>,
+}
+
+/// What a tracker uses during one step.
+struct Context<'a> {
+    now: Now,
+    leader: &'a Manager,
+    out: &'a mut Vec<Output>,
+    deadline: &'a mut Option<Time>,
+}
+
+impl Context<'_> {
+    /// Whether a time has come. If not, the coordinator is stepped then.
+    fn is_due(&mut self, at: Time) -> bool {
+        if at > self.now.mono {
+            *self.deadline = Some(self.deadline.map_or(at, |it| it.min(at)));
+        }
+        at <= self.now.mono
+    }
+}
+
+impl Coordinator {
+    /// Processes one input. `leader` is this node's manager while it is the leader.
+    pub fn step(
+        &mut self,
+        now: Now,
+        input: Input,
+        leader: Option<&Manager>,
+        out: &mut Vec<Output>,
+    ) {
+        self.follow_store(now.mono, leader, out);
+        self.deadline = None;
+        if let Input::Finished { id, .. } = &input {
+            self.running.retain(|it| it != id);
+        }
+        let Some(leader) = leader else { return };
+        let cx = &mut Context { now, leader, out, deadline: &mut self.deadline };
+        for tracker in &mut self.trackers {
+            let id = tracker.record.id;
+            match &input {
+                Input::Finished { id: it, result } if *it == id => tracker.finish(result, cx),
+                Input::Reply { id: it, result } if *it == id => tracker.end_proposal(result, cx),
+                _ => {}
+            }
+            let has_room =
+                self.running.len() < OPERATIONS_MAX || tracker.record.phase.blocks_tasks();
+            if tracker.step(has_room && !self.running.contains(&id), cx) {
+                self.running.push(id);
+            }
+        }
+    }
+
+    /// When to step with [`Input::Tick`]. `None` without a standby.
+    #[must_use]
+    pub const fn deadline(&self) -> Option<Time> {
+        self.deadline
+    }
+
+    /// The standbys that this node coordinates.
+    #[must_use]
+    pub fn status(&self, now: Time) -> Vec<Status> {
+        self.trackers.iter().map(|it| it.status(now)).collect()
+    }
+
+    fn follow_store(&mut self, now: Time, leader: Option<&Manager>, out: &mut Vec<Output>) {
+        let seen = leader.map(|it| it.store().index());
+        if std::mem::replace(&mut self.seen, seen) == seen {
+            return;
+        }
+        let mut old = std::mem::take(&mut self.trackers);
+        if let Some(store) = leader.map(Manager::store) {
+            for record in store.standbys() {
+                let plan = Plan::of(store, &record);
+                let known = old.iter().position(|it| it.record.id == record.id);
+                self.trackers.push(match known.map(|at| old.swap_remove(at)) {
+                    Some(tracker) => tracker.follow(now, record, plan, out),
+                    None => Tracker::new(now, record, plan),
+                });
+            }
+        }
+        old.iter_mut().for_each(|it| it.cancel(out));
+    }
+}

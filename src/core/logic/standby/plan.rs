@@ -1,0 +1,232 @@
+//! Derives from the store what a standby has to copy, and what stands in its way.
+
+use crate::base::collections::BTreeSet;
+use crate::base::id::NodeId;
+use crate::logic::orchestrator::satisfies_constraints;
+use crate::logic::store::Store;
+use crate::logic::volumes::{copy_problem, local_data, named_mounts, shared_data};
+use crate::model::local_data::overlaps;
+use crate::model::node::Availability;
+use crate::model::service::Service;
+use crate::model::standby::{Copied, Freshness, LEVEL, Standby};
+use crate::model::task::Task;
+use crate::model::volume::{describe, is_bind};
+use crate::model::volume_move::GROUP_MAX;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    /// What the next round copies. The freshness is the record's.
+    pub(crate) wanted: Copied,
+    /// The images that the standby needs.
+    pub(crate) images: BTreeSet<String>,
+    /// Why no round may run.
+    pub(crate) round_problem: Option<String>,
+    /// Why the standby must not take over.
+    pub(crate) promotion_problem: Option<String>,
+    /// A service with a task on the holder that may be running.
+    pub(crate) running: Option<String>,
+    /// The same, for a task without a lease.
+    pub(crate) unfenced: Option<String>,
+}
+
+impl Plan {
+    pub(crate) fn of(store: &Store, record: &Standby) -> Self {
+        let claims = record.copied.data.iter().flat_map(|name| store.volume(name).claims);
+        let claimed: Vec<NodeId> = claims.map(|it| it.node).collect();
+        let moved = claimed.first().filter(|_| !claimed.contains(&record.copied.holder));
+        let holder = moved.copied().unwrap_or(record.copied.holder);
+        let (data, services) = group(store, holder, &record.copied.data);
+        // A service that is removed and created again with another image gets its restore point too.
+        let mut images = record.copied.images.clone();
+        images.retain(|service, _| {
+            data.iter().any(|it| store.volume(it).claims.iter().any(|it| it.service == *service))
+        });
+        let image = |it: &Service| it.spec.task.container.image.clone();
+        let lasting = services.iter().filter(|it| !it.spec.task.container.options.await_attach);
+        images.extend(lasting.map(|it| (it.spec.name.to_string(), image(it))));
+        let live = || {
+            let tasks = store.tasks_of_node(holder).filter(|it| it.is_assigned());
+            let may_run =
+                tasks.filter(|it| !it.status.state.is_terminal() || it.may_start(it.status.state));
+            may_run.filter(|it| uses(store.service(it.service).map(AsRef::as_ref), it, record))
+        };
+        let busy = conflict(store, record, holder);
+        Self {
+            images: services.iter().map(|it| image(it)).collect(),
+            round_problem: busy
+                .clone()
+                .or_else(|| check_source(store, holder, &data, &services).err()),
+            promotion_problem: busy
+                .or_else(|| check_target(store, record.node, &data, &services).err()),
+            running: live().next().map(|it| it.service_name.to_string()),
+            unfenced: live()
+                .find(|it| !it.stops_on_disconnect())
+                .map(|it| it.service_name.to_string()),
+            wanted: Copied { holder, data, images, freshness: record.copied.freshness },
+        }
+    }
+
+    /// Why the standby must not take over without the user.
+    pub(crate) fn failover_problem(&self, record: &Standby) -> Option<String> {
+        if record.copied.freshness != Freshness::Current {
+            return Some("the copy is too old".to_owned());
+        }
+        if let Some(name) = self.wanted.data.iter().find(|it| !record.copied.data.contains(it)) {
+            return Some(format!("{} is not copied yet", describe(name)));
+        }
+        let unfenced = self
+            .unfenced
+            .as_ref()
+            .map(|it| format!("service {it} has yet to restart with a lease"));
+        unfenced.or_else(|| self.promotion_problem.clone())
+    }
+}
+
+/// Whether a task has to run where the standby's data is. Its service may have been removed.
+pub(crate) fn uses(service: Option<&Service>, task: &Task, record: &Standby) -> bool {
+    let Some(service) = service else {
+        let paths = task.spec.container.mounts.iter().filter_map(|it| it.host_path());
+        return named_mounts(&task.spec)
+            .map(|it| it.name_for(task))
+            .chain(paths)
+            .any(|it| record.covers(&it));
+    };
+    local_data(&service.spec, task).iter().any(|data| record.covers(&data.name))
+}
+
+pub(crate) fn node_name(store: &Store, id: NodeId) -> String {
+    store.node(id).map_or_else(|| format!("the removed node {id}"), |it| it.display_name())
+}
+
+/// The holder's data that must be on one node with `seeds`, and the services that use it.
+fn group<'a>(
+    store: &'a Store,
+    holder: NodeId,
+    seeds: &[String],
+) -> (Vec<String>, Vec<&'a Service>) {
+    let is_on_holder = |name: &String| {
+        let (record, node) = (store.volume(name), store.node(holder));
+        let is_reported = node.and_then(|it| it.volume(name)).is_some_and(|it| it.local);
+        record.is_claimed_on(holder) || (is_reported && !record.released.contains(&holder))
+    };
+    let may_run_there = |service: &&Service| {
+        let constraints = &service.spec.task.placement.constraints;
+        store.node(holder).is_none_or(|node| satisfies_constraints(node, constraints))
+    };
+    let mut rest = Vec::new();
+    for service in store.services().map(AsRef::as_ref).filter(may_run_there) {
+        let shared = shared_data(&service.spec);
+        for task in store.tasks_of_service(service.id).filter(|it| it.is_active()) {
+            let own = local_data(&service.spec, task).into_iter().map(|it| it.name);
+            rest.push((service, own.chain(shared.clone()).collect()));
+        }
+        rest.push((service, shared));
+    }
+    let (mut names, mut services) = (BTreeSet::from_iter(seeds.iter().cloned()), Vec::new());
+    while let Some(at) =
+        rest.iter().position(|(_, data)| data.iter().any(|a| names.iter().any(|b| overlaps(a, b))))
+    {
+        let (service, data) = rest.swap_remove(at);
+        services.push(service);
+        names.extend(data);
+    }
+    names.retain(is_on_holder);
+    let is_inside =
+        |name: &String| names.iter().any(|it| it.len() < name.len() && overlaps(it, name));
+    (names.iter().filter(|it| !is_inside(it)).cloned().collect(), services)
+}
+
+/// Another operation that has the data.
+fn conflict(store: &Store, record: &Standby, holder: NodeId) -> Option<String> {
+    if holder == record.node {
+        return Some(
+            "services now use their own copy on the standby's node: remove the standby".to_owned(),
+        );
+    }
+    let moves = store.volume_moves();
+    let moving = record
+        .copied
+        .data
+        .iter()
+        .find_map(|name| Some(moves.iter().find(|it| it.locks(name))?.describe(name)));
+    moving.or_else(|| {
+        let mut others = store.standbys().into_iter().filter(|it| it.id != record.id);
+        let busy = others.find(|it| it.phase.blocks_tasks() && it.shares_data(record))?;
+        Some(format!("the standby on {} is {}", node_name(store, busy.node), busy.state()))
+    })
+}
+
+fn check_source(
+    store: &Store,
+    holder: NodeId,
+    data: &[String],
+    services: &[&Service],
+) -> Result<(), String> {
+    let node =
+        store.node(holder).ok_or("the node with the data was removed: promote the standby")?;
+    if node.feature_level() < LEVEL {
+        return Err(format!("{} runs an older release: upgrade skep there", node.display_name()));
+    }
+    if !data.iter().any(|name| store.volume(name).is_claimed_on(holder)) {
+        return Err(
+            "no service claims the data any more: remove the standby to delete its copy".to_owned()
+        );
+    }
+    if data.len() > GROUP_MAX {
+        return Err(format!("more than {GROUP_MAX} volumes would have to be copied together"));
+    }
+    let mut mounts = services.iter().flat_map(|it| named_mounts(&it.spec.task));
+    if let Some(mount) = mounts.find(|it| it.has_driver_options() && it.is_node_local()) {
+        return Err(format!(
+            "volume {:?} has driver options, so skep does not store its data: use a plain volume or a bind mount",
+            mount.name
+        ));
+    }
+    // An older or empty copy on the holder must not replace the standby's.
+    let nodes = || store.nodes().map(AsRef::as_ref);
+    let damaged =
+        data.iter().find_map(|name| copy_problem(name, &store.volume(name), node, nodes()));
+    damaged.map_or(Ok(()), |problem| {
+        Err(format!("{problem}. 'skep volume promote' uses the standby instead"))
+    })
+}
+
+fn check_target(
+    store: &Store,
+    id: NodeId,
+    data: &[String],
+    services: &[&Service],
+) -> Result<(), String> {
+    let node = store.node(id).ok_or("the standby's node was removed: add a standby on another")?;
+    let host = node.display_name();
+    if node.feature_level() < LEVEL {
+        return Err(format!("{host} runs an older release: upgrade skep there"));
+    }
+    if node.spec.availability != Availability::Active {
+        return Err(format!(
+            "{host} accepts no tasks: run 'skep node update --availability active {host}'"
+        ));
+    }
+    if let Some(it) =
+        services.iter().find(|it| !satisfies_constraints(node, &it.spec.task.placement.constraints))
+    {
+        return Err(format!(
+            "{host} does not satisfy the constraints of service {}: change them",
+            it.spec.name
+        ));
+    }
+    // A promotion would take those files away from that service.
+    let binds = store.volumes().filter(|_| data.iter().any(|it| is_bind(it)));
+    for (name, record) in data.iter().map(|it| (it.clone(), store.volume(it))).chain(binds) {
+        if let Some(claim) = record.claims.iter().find(|it| it.node == id)
+            && data.iter().any(|it| overlaps(it, &name))
+        {
+            return Err(format!(
+                "service {} has its own {} on {host}",
+                claim.service,
+                describe(&name)
+            ));
+        }
+    }
+    Ok(())
+}

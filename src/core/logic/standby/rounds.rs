@@ -1,0 +1,166 @@
+//! Schedules the rounds of one standby, and derives from them what the store has to record.
+
+use super::Context;
+use super::io::Action;
+use super::plan::Plan;
+use crate::base::collections::BTreeMap;
+use crate::base::time::{Span, Time};
+use crate::model::restore_point::Reason;
+use crate::model::service::Labels;
+use crate::model::standby::{Copied, Freshness, NodeAction, Round, Standby, Summary};
+
+/// The delay after a failed round. It doubles up to the interval.
+const RETRY_DELAY: Span = Span::from_secs(2);
+
+/// How long an image update waits for its restore point.
+const UPDATE_DELAY_MAX: Span = Span::from_secs(120);
+
+/// How long the result of fetching an image counts. A user may have removed the image since.
+const FETCHED_FOR: Span = Span::from_secs(86_400);
+const FETCH_RETRY_DELAY: Span = Span::from_secs(300);
+
+/// How many rounds in a row may fail before that is reported, or an update stops waiting.
+const FAILURES_TOLERATED: u32 = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    /// The instant that the copy shows. Until the first round, when this leader began.
+    pub(super) copied_at: Time,
+    pub(super) last: Option<(Copied, Summary)>,
+    pub(super) count: u64,
+    pub(super) duration: Span,
+    pub(super) due: Time,
+    failures: u32,
+    error: Option<String>,
+    /// The start and the plan of the running round.
+    running: Option<(Time, Copied)>,
+    update_since: Option<Time>,
+    /// When to fetch each image again, and why the last attempt failed.
+    fetched: BTreeMap<String, (Time, Option<String>)>,
+}
+
+impl Rounds {
+    pub(super) fn new(now: Time) -> Self {
+        Self { copied_at: now, ..Self::default() }
+    }
+
+    /// The actions that are due while tasks run.
+    pub(super) fn next_job(
+        &mut self,
+        record: &Standby,
+        plan: &Plan,
+        cx: &mut Context<'_>,
+    ) -> Vec<Action> {
+        let is_update = has_update(&record.copied.images, &plan.wanted.images);
+        let is_urgent = self.failures == 0 && (is_update || record.copied.data != plan.wanted.data);
+        if !is_urgent && !cx.is_due(self.due) {
+            return Vec::new();
+        }
+        let reason = if is_update { Reason::Update } else { Reason::Interval };
+        let mut job = vec![
+            Action::OnHolder(NodeAction::CheckDisk),
+            self.begin(record, &plan.wanted, reason, cx),
+        ];
+        self.fetched.retain(|image, _| plan.images.contains(image));
+        let is_due =
+            |image: &&String| self.fetched.get(*image).is_none_or(|it| it.0 <= cx.now.mono);
+        job.extend(plan.images.iter().filter(is_due).cloned().map(Action::Prefetch));
+        job
+    }
+
+    pub(super) fn begin(
+        &mut self,
+        record: &Standby,
+        wanted: &Copied,
+        reason: Reason,
+        cx: &Context<'_>,
+    ) -> Action {
+        self.running = Some((cx.now.mono, wanted.clone()));
+        // Without tasks, a pause delays nothing.
+        let max_pause = if record.phase.blocks_tasks() {
+            Span::from_secs(86_400)
+        } else {
+            record.settings.max_pause
+        };
+        let (started, history_bytes) = (cx.now.wall, record.settings.history_bytes);
+        Action::Round(Round { holder: wanted.holder, started, reason, max_pause, history_bytes })
+    }
+
+    pub(super) fn end(&mut self, now: Time, record: &Standby, result: Result<Summary, String>) {
+        let Some((start, copied)) = self.running.take() else { return };
+        let interval = record.settings.interval;
+        // Slow rounds leave the disks some time for the services.
+        let rest = now + now.since(start).min(interval);
+        match result {
+            Ok(summary) => {
+                self.duration = now.since(start);
+                self.copied_at = start + summary.captured_after.min(self.duration);
+                (self.last, self.failures, self.error) = (Some((copied, summary)), 0, None);
+                (self.due, self.count) = (rest.max(start + interval), self.count + 1);
+            }
+            Err(error) => {
+                self.due =
+                    rest.max(now + Span(RETRY_DELAY.0 << self.failures.min(20)).min(interval));
+                if self.failures == FAILURES_TOLERATED {
+                    log::warn!("cannot update the standby of {:?}: {error}", record.name);
+                }
+                (self.failures, self.error) = (self.failures.saturating_add(1), Some(error));
+            }
+        }
+    }
+
+    pub(super) fn end_fetch(&mut self, now: Time, image: String, error: Option<String>) {
+        let delay = if error.is_some() { FETCH_RETRY_DELAY } else { FETCHED_FOR };
+        let error = error.map(|error| format!("the standby lacks image {image}: {error}"));
+        self.fetched.insert(image, (now + delay, error));
+    }
+
+    /// Why rounds keep failing.
+    pub(super) fn error(&self) -> Option<String> {
+        self.error.clone().filter(|_| self.failures > FAILURES_TOLERATED)
+    }
+
+    pub(super) fn image_error(&self) -> Option<String> {
+        self.fetched.values().find_map(|it| it.1.clone())
+    }
+
+    /// What the record should say. The holder has written nothing after `failed_since`.
+    pub(super) fn copied(
+        &mut self,
+        record: &Standby,
+        plan: &Plan,
+        failed_since: Option<Time>,
+        is_blocked: bool,
+        cx: &mut Context<'_>,
+    ) -> Copied {
+        let mut copied = self.last.as_ref().map_or(&record.copied, |it| &it.0).clone();
+        let limit = self.copied_at + record.settings.max_age();
+        let is_old = failed_since.map_or_else(|| cx.is_due(limit), |since| since >= limit);
+        copied.freshness = match (&self.last, record.copied.freshness) {
+            (None, Freshness::Incomplete) => Freshness::Incomplete,
+            _ if is_old => Freshness::Behind,
+            (None, recorded) => recorded,
+            (Some(_), _) => Freshness::Current,
+        };
+        if has_update(&copied.images, &plan.wanted.images)
+            && copied.freshness != Freshness::Incomplete
+        {
+            let since = *self.update_since.get_or_insert(cx.now.mono);
+            if !is_blocked && self.error().is_none() && !cx.is_due(since + UPDATE_DELAY_MAX) {
+                return copied;
+            }
+            log::warn!(
+                "an image update goes ahead without a new restore point of {:?}",
+                record.name
+            );
+        }
+        self.update_since = None;
+        copied.images.clone_from(&plan.wanted.images);
+        self.last.iter_mut().for_each(|it| it.0.images.clone_from(&copied.images));
+        copied
+    }
+}
+
+fn has_update(old: &Labels, new: &Labels) -> bool {
+    new.iter().any(|(service, image)| old.get(service).is_some_and(|it| it != image))
+}

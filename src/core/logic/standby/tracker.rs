@@ -1,0 +1,326 @@
+//! Runs the phases of one standby, and decides when it takes over.
+
+use super::Context;
+use super::io::{Action, Operation, Output, Status};
+use super::plan::{Plan, node_name};
+use super::rounds::Rounds;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::logic::manager::io::CommandError;
+use crate::logic::volume_moves::io::Failure;
+use crate::model::node::NodeState;
+use crate::model::restore_point::Reason;
+use crate::model::standby::{Freshness, Goal, NodeAction, Phase, Standby, StandbyCommand, Summary};
+use crate::model::task::{LEASE, LEASE_MARGIN};
+use crate::model::volume_move::EPOCH_SHIFT;
+
+/// The delay before a failed job or a refused command is repeated.
+const RETRY_DELAY: Span = Span::from_secs(1);
+
+/// How long `Stopping` waits for a node or repeats a failed job, and waits for tasks, before it
+/// aborts.
+const OUTAGE_MAX: Span = Span::from_secs(30);
+const STOP_TIMEOUT: Span = Span::from_secs(600);
+
+/// The delay before a failover is tried again.
+const FAILOVER_RETRY_DELAY: Span = Span::from_secs(60);
+
+#[derive(Debug)]
+pub(super) struct Tracker {
+    pub(super) record: Standby,
+    plan: Plan,
+    rounds: Rounds,
+    /// The remaining operations of the current job.
+    job: Vec<Operation>,
+    /// The first of them has started.
+    is_running: bool,
+    is_proposing: bool,
+    retry_at: Time,
+    phase_since: Time,
+    /// Since when `Stopping` has made no progress.
+    stalled_since: Option<Time>,
+    /// Since when the holder has not been connected, and since when its disk has been read-only.
+    absent_since: Option<Time>,
+    read_only: Option<(Time, String)>,
+    /// Why no job can start, or why the last one of a phase other than `Copying` failed.
+    waiting: Option<String>,
+}
+
+impl Tracker {
+    pub(super) fn new(now: Time, record: Standby, plan: Plan) -> Self {
+        Self {
+            record,
+            plan,
+            rounds: Rounds::new(now),
+            job: Vec::new(),
+            is_running: false,
+            is_proposing: false,
+            retry_at: now,
+            phase_since: now,
+            stalled_since: None,
+            absent_since: None,
+            read_only: None,
+            waiting: None,
+        }
+    }
+
+    /// Adopts a new version of the store.
+    pub(super) fn follow(
+        mut self,
+        now: Time,
+        record: Standby,
+        plan: Plan,
+        out: &mut Vec<Output>,
+    ) -> Self {
+        let has_moved = plan.wanted.holder != self.plan.wanted.holder;
+        let must_stop =
+            record.phase == Phase::Copying && (has_moved || plan.round_problem.is_some());
+        // A round that was interrupted would make the last one read everything while tasks are down.
+        let keeps_round = matches!(record.phase, Phase::Stopping(_))
+            && self.absent_since.is_none()
+            && self.job.first().is_some_and(|it| matches!(it.action, Action::Round(_)));
+        if record.step != self.record.step {
+            self.is_running &= !keeps_round;
+            (self.phase_since, self.stalled_since, self.waiting) = (now, None, None);
+        }
+        if record.step != self.record.step || must_stop {
+            self.cancel(out);
+        }
+        if has_moved {
+            (self.absent_since, self.read_only) = (None, None);
+        }
+        if has_moved || (record.step, record.settings) != (self.record.step, self.record.settings) {
+            self.rounds.due = now;
+        }
+        Self { record, plan, ..self }
+    }
+
+    pub(super) fn cancel(&mut self, out: &mut Vec<Output>) {
+        self.job.clear();
+        out.extend(std::mem::take(&mut self.is_running).then_some(Output::Cancel(self.record.id)));
+    }
+
+    /// Returns whether it has started an operation.
+    pub(super) fn step(&mut self, may_start: bool, cx: &mut Context<'_>) -> bool {
+        let is_absent = absence(self.plan.wanted.holder, cx).is_some();
+        self.absent_since = is_absent.then(|| self.absent_since.unwrap_or(cx.now.mono));
+        if self.is_proposing || !cx.is_due(self.retry_at) {
+            return false;
+        }
+        if self.record.phase == Phase::Copying {
+            self.supervise(cx);
+        }
+        if !may_start || self.is_proposing {
+            return false;
+        }
+        if self.job.is_empty() {
+            let (actions, record) = (self.next_job(cx), &self.record);
+            let copied =
+                if record.phase == Phase::Copying { &self.plan.wanted } else { &record.copied };
+            let operation = |action| Operation {
+                id: record.id,
+                step: record.step,
+                name: record.name.clone(),
+                data: copied.data.clone(),
+                holder: copied.holder,
+                standby: record.node,
+                action,
+            };
+            self.job = actions.into_iter().map(operation).collect();
+        }
+        cx.out.extend(self.job.first().cloned().map(Output::Start));
+        self.is_running = !self.job.is_empty();
+        self.is_running
+    }
+
+    /// Keeps the record up to date, and begins a failover.
+    fn supervise(&mut self, cx: &mut Context<'_>) {
+        let Standby { id, step, node, settings, .. } = self.record;
+        let absent = || absence(self.plan.wanted.holder, cx).or_else(|| absence(node, cx));
+        self.waiting = self.plan.round_problem.clone().or_else(absent);
+        let read_only_since = self.read_only.as_ref().map(|it| it.0);
+        let failed_since = self.absent_since.into_iter().chain(read_only_since).min();
+        let copied =
+            self.rounds.copied(&self.record, &self.plan, failed_since, self.waiting.is_some(), cx);
+        if copied != self.record.copied {
+            return self.propose(StandbyCommand::Update { step, copied }, cx);
+        }
+        if let (Some(since), Some(delay)) = (failed_since, settings.failover_after)
+            && cx.is_due(since + delay)
+            && (self.record.error.is_empty() || cx.is_due(self.phase_since + FAILOVER_RETRY_DELAY))
+            && absence(node, cx).or_else(|| self.plan.failover_problem(&self.record)).is_none()
+        {
+            self.propose(StandbyCommand::Begin { id, goal: Goal::Failover }, cx);
+        }
+    }
+
+    fn next_job(&mut self, cx: &mut Context<'_>) -> Vec<Action> {
+        let Standby { step, node, .. } = self.record;
+        let (node, action) = match self.record.phase {
+            Phase::Copying if self.waiting.is_some() => return Vec::new(),
+            Phase::Copying => return self.rounds.next_job(&self.record, &self.plan, cx),
+            Phase::Stopping(goal) => return self.last_round(goal, cx),
+            Phase::Publishing => (node, Action::OnStandby(NodeAction::Publish)),
+            Phase::Restoring => {
+                (self.record.copied.holder, Action::OnHolder(NodeAction::ApplyRestore))
+            }
+            Phase::Removing => (node, Action::OnStandby(NodeAction::Discard)),
+        };
+        let Some(error) = absence(node, cx) else { return vec![action] };
+        self.waiting = Some(error.clone());
+        if cx.leader.store().node(node).is_none() {
+            self.propose(StandbyCommand::Abort { step, error }, cx);
+        }
+        Vec::new()
+    }
+
+    /// The job of `Stopping`. Empty while a task may still write.
+    fn last_round(&mut self, goal: Goal, cx: &mut Context<'_>) -> Vec<Action> {
+        let (step, holder) = (self.record.step, self.record.copied.holder);
+        // The promotion or restore may have ended long ago.
+        if cx.leader.store().cluster().is_some_and(|it| it.epoch != step >> EPOCH_SHIFT) {
+            let error = "the swarm was recovered or restored from a backup".to_owned();
+            self.propose(StandbyCommand::Abort { step, error }, cx);
+            return Vec::new();
+        }
+        let obstacle = absence(holder, cx).or_else(|| self.plan.round_problem.clone());
+        if let Some(error) =
+            absence(self.record.node, cx).or(obstacle.clone().filter(|_| !self.accepts_loss()))
+        {
+            self.stall(error, cx);
+            return Vec::new();
+        }
+        if let Some(since) = self.absent_since {
+            self.waiting = Some("the leases of the tasks have yet to expire".to_owned());
+            let contact = cx.leader.last_contact(holder).unwrap_or(since);
+            if !cx.is_due(contact + LEASE + LEASE_MARGIN) {
+                return Vec::new();
+            }
+        } else if let Some(service) = &self.plan.running {
+            self.waiting = Some(format!("service {service} is stopping"));
+            if cx.is_due(self.phase_since + STOP_TIMEOUT) {
+                let error = format!("service {service} did not stop in time");
+                self.propose(StandbyCommand::Abort { step, error }, cx);
+            }
+            return Vec::new();
+        }
+        self.waiting = None;
+        let (reason, last) = match goal {
+            Goal::Restore(point) => (Reason::Restore, Action::StageRestore(point)),
+            _ => (Reason::Interval, Action::OnStandby(NodeAction::CheckCopy)),
+        };
+        let round = obstacle
+            .is_none()
+            .then(|| self.rounds.begin(&self.record, &self.record.copied, reason, cx));
+        round.into_iter().chain([last]).collect()
+    }
+
+    /// Ignores the result of a cancelled operation.
+    pub(super) fn finish(&mut self, result: &Result<Summary, Failure>, cx: &mut Context<'_>) {
+        if !std::mem::take(&mut self.is_running) {
+            return;
+        }
+        let (now, step, is_refused) =
+            (cx.now.mono, self.record.step, matches!(result, Err(Failure::Refused(..))));
+        let mut result = result.clone().map_err(|failure| failure.describe(cx.leader));
+        match self.job.remove(0).action {
+            Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
+                let since = self.read_only.as_ref().map_or(now, |it| it.0);
+                self.read_only = result.clone().err().map(|error| (since, error));
+            }
+            Action::Prefetch(image) => self.rounds.end_fetch(now, image, result.clone().err()),
+            Action::Round(_) => {
+                self.rounds.end(now, &self.record, result.clone());
+                if self.accepts_loss() {
+                    result = Ok(Summary::default());
+                }
+            }
+            _ => {}
+        }
+        match (self.record.phase, result) {
+            (Phase::Copying, _) => {}
+            (_, Ok(_)) if self.job.is_empty() => self.propose(StandbyCommand::Advance { step }, cx),
+            (_, Ok(_)) => {}
+            (phase, Err(error)) => {
+                self.job.clear();
+                self.retry_at = now + RETRY_DELAY;
+                match phase {
+                    Phase::Stopping(_) | Phase::Restoring if is_refused => {
+                        self.propose(StandbyCommand::Abort { step, error }, cx)
+                    }
+                    Phase::Stopping(_) => self.stall(error, cx),
+                    _ => self.waiting = Some(error),
+                }
+            }
+        }
+    }
+
+    /// A refusal needs no handling: the next step follows from the store.
+    pub(super) fn end_proposal(&mut self, result: &Result<(), CommandError>, cx: &Context<'_>) {
+        self.is_proposing = false;
+        if let Err(error) = result {
+            log::debug!("cannot change the standby of {:?}: {error}", self.record.name);
+            self.retry_at = cx.now.mono + RETRY_DELAY;
+        }
+    }
+
+    pub(super) fn status(&self, now: Time) -> Status {
+        let read_only = self.read_only.as_ref().map(|it| it.1.clone());
+        let mut problems =
+            Vec::from_iter(self.waiting.clone().or_else(|| self.rounds.error()).or(read_only));
+        let can_copy = problems.is_empty();
+        if self.record.phase == Phase::Copying {
+            let is_automatic = self.record.settings.failover_after.is_some()
+                && self.record.copied.freshness != Freshness::Incomplete;
+            let failover = self.plan.failover_problem(&self.record).filter(|_| is_automatic);
+            let failover = failover.map(|it| format!("no automatic failover, because {it}"));
+            problems.extend(self.plan.promotion_problem.clone().or(failover));
+            problems.dedup();
+            problems.extend(self.rounds.image_error());
+        }
+        let last_round =
+            self.rounds.last.as_ref().map(|it| (now.since(self.rounds.copied_at), it.1));
+        Status {
+            id: self.record.id,
+            last_round,
+            rounds: self.rounds.count,
+            duration: self.rounds.duration,
+            can_copy,
+            problem: problems.join("; "),
+        }
+    }
+
+    const fn accepts_loss(&self) -> bool {
+        matches!(self.record.phase, Phase::Stopping(Goal::Promotion | Goal::Failover))
+    }
+
+    fn stall(&mut self, error: String, cx: &mut Context<'_>) {
+        self.waiting = Some(error.clone());
+        if cx.is_due(*self.stalled_since.get_or_insert(cx.now.mono) + OUTAGE_MAX) {
+            self.propose(StandbyCommand::Abort { step: self.record.step, error }, cx);
+        }
+    }
+
+    fn propose(&mut self, command: StandbyCommand, cx: &mut Context<'_>) {
+        let (name, host) = (&self.record.name, node_name(cx.leader.store(), self.record.node));
+        match &command {
+            StandbyCommand::Begin { .. } => {
+                log::warn!("{name:?} fails over to {host}; writes since the last round may be lost")
+            }
+            StandbyCommand::Abort { error, .. } => log::warn!(
+                "the standby of {name:?} on {host} gives up {}: {error}",
+                self.record.state()
+            ),
+            _ => {}
+        }
+        self.is_proposing = true;
+        cx.out.push(Output::Submit(self.record.id, command));
+    }
+}
+
+/// Why a node cannot take a request.
+fn absence(node: NodeId, cx: &Context<'_>) -> Option<String> {
+    let store = cx.leader.store();
+    let is_ready = store.node(node).is_some() && cx.leader.node_state(node) == NodeState::Ready;
+    (!is_ready).then(|| format!("{} is not connected", node_name(store, node)))
+}

@@ -1,0 +1,99 @@
+//! Standby copies as the API shows them. Durations are in nanoseconds.
+
+use super::engine;
+use crate::base::time::Span;
+use crate::model::standby::Settings;
+
+engine! {
+    /// One node's copy of a group of volumes and bind sources.
+    Standby {
+        always {
+            id: String = "ID",
+            name: String,
+            data: Vec<String>,
+            /// The node on which services use the data.
+            holder_id: String = "HolderID",
+            holder_name: String,
+            node_id: String = "NodeID",
+            node_name: String,
+            /// `incomplete`, `current`, `behind`, `promoting`, `restoring` or `removing`.
+            state: String,
+            settings: StandbySettings,
+        }
+        omit {
+            /// The copy has every write that is older than this. Absent if that is unknown.
+            age: Option<u64>,
+            /// Absent until the leader has finished a round.
+            last_round: Option<StandbyRound>,
+            /// A promotion can begin with a last round, and then loses nothing.
+            can_copy: bool,
+            /// What keeps the copy from being current or usable.
+            problem: String,
+            /// Why the last promotion or restore failed.
+            error: String,
+        }
+    }
+
+    StandbyRound {
+        always {
+            /// Counts the rounds under this leader.
+            number: u64,
+            /// From the start of the round to its commit.
+            duration: u64,
+            pause: u64,
+            sent_bytes: u64,
+            files: u64,
+            bytes: u64,
+        }
+    }
+
+    /// In a request, an absent setting gets its default.
+    StandbySettings {
+        omit {
+            interval: Option<u64>,
+            failover_after: Option<u64>,
+            max_age: Option<u64>,
+            max_pause: Option<u64>,
+            history_bytes: Option<u64>,
+        }
+    }
+
+    /// The body of `POST /skep/standbys`. The leader chooses a node that is not named.
+    StandbyRequest {
+        omit { name: String, node: String, settings: StandbySettings }
+    }
+
+    /// An item of `GET /skep/restore-points`.
+    RestorePoint {
+        always {
+            number: u64,
+            time: String,
+            reason: String,
+            /// The space that the point takes in addition to the later ones.
+            bytes: u64,
+        }
+    }
+}
+
+impl Standby {
+    /// Whether it keeps this volume or bind source.
+    #[must_use]
+    pub fn covers(&self, name: &str) -> bool {
+        self.data
+            .iter()
+            .any(|it| it.len() <= name.len() && crate::model::local_data::overlaps(it, name))
+    }
+}
+
+impl From<&StandbySettings> for Settings {
+    fn from(json: &StandbySettings) -> Self {
+        let default = Self::default();
+        Self {
+            interval: json.interval.map_or(default.interval, Span::from_nanos),
+            failover_after: json.failover_after.map(Span::from_nanos),
+            max_age: json.max_age.map(Span::from_nanos),
+            max_pause: json.max_pause.map_or(default.max_pause, Span::from_nanos),
+            history_bytes: json.history_bytes.unwrap_or(default.history_bytes),
+        }
+    }
+}

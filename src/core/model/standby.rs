@@ -1,0 +1,292 @@
+//! The stored record of a standby, and the requests to its nodes. `logic::standby` describes the
+//! protocol.
+
+use serde::{Deserialize, Serialize};
+
+use super::encoding::wire::{self, Kind, WireError};
+use super::local_data::overlaps;
+use super::restore_point::Reason;
+use super::service::{Labels, OnDisconnect};
+use super::task::Task;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Wall};
+
+/// The kind of the store resources that hold a [`Standby`]. Their name is the standby's id.
+pub const RESOURCE_KIND: &str = "volume-standby";
+
+/// The feature level that the cluster and both nodes need.
+pub const LEVEL: u32 = 9;
+
+/// The most standbys in a cluster. A further one is refused.
+pub(crate) const STANDBYS_MAX: usize = 128;
+
+/// The label in [`Task::service_labels`] of a task whose data fails over automatically.
+pub(crate) const LABEL_FENCED: &str = "skep.standby.fenced";
+
+const RECORD_BYTES_MAX: usize = 64 << 10;
+const VERSION: u16 = 1;
+
+/// One node's copy of a group of volumes and bind sources that are in use on another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standby {
+    /// The first [`Self::step`].
+    pub id: u64,
+    /// The epoch and log index at which the phase began, as in the id of a move.
+    pub step: u64,
+    /// The volume or bind source that the user named.
+    pub name: String,
+    /// The node that keeps the copy.
+    pub node: NodeId,
+    pub settings: Settings,
+    pub copied: Copied,
+    pub phase: Phase,
+    /// Why the last promotion or restore failed.
+    pub error: String,
+}
+
+/// What the store knows about the rounds. It does not change while they succeed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Copied {
+    /// The node on which services use the data.
+    pub holder: NodeId,
+    /// The volumes and bind sources, sorted.
+    pub data: Vec<String>,
+    /// The image of each service. A task with another one waits for a restore point.
+    pub images: Labels,
+    pub freshness: Freshness,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Freshness {
+    /// No round has ended yet.
+    Incomplete,
+    Current,
+    /// The copy became older than [`Settings::max_age`] while the holder was working.
+    Behind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    pub interval: Span,
+    pub failover_after: Option<Span>,
+    /// `None` selects a default that depends on the interval.
+    pub max_age: Option<Span>,
+    pub max_pause: Span,
+    pub history_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    Copying,
+    /// Tasks stop, and a last round follows. This phase can still abort.
+    Stopping(Goal),
+    /// The claims name the standby, whose copy is not a volume yet.
+    Publishing,
+    /// The holder has the changes of a restore, and applies them.
+    Restoring,
+    /// The standby has yet to delete its copy.
+    Removing,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Goal {
+    /// A promotion that fails unless the last round succeeds.
+    Switchover,
+    /// A promotion for which the user accepts the loss of the newest writes.
+    Promotion,
+    /// The same without the user, and only if every task is fenced.
+    Failover,
+    /// To the restore point with this number.
+    Restore(u64),
+}
+
+/// A command with a `step` is refused if the phase has changed since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StandbyCommand {
+    /// Adds a standby, or changes the settings of an existing one.
+    Add {
+        name: String,
+        node: Option<NodeId>,
+        settings: Settings,
+    },
+    Remove {
+        id: u64,
+    },
+    Begin {
+        id: u64,
+        goal: Goal,
+    },
+    Update {
+        step: u64,
+        copied: Copied,
+    },
+    Advance {
+        step: u64,
+    },
+    Abort {
+        step: u64,
+        error: String,
+    },
+}
+
+/// What the leader asks of a node. Every request is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRequest {
+    pub id: u64,
+    pub step: u64,
+    pub name: String,
+    pub data: Vec<String>,
+    pub action: NodeAction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeAction {
+    /// Refused only if a file system with the data is read-only.
+    CheckDisk,
+    SendRound(Round),
+    ReceiveRound(Round),
+    /// Refused unless the standby could publish a complete round of this id.
+    CheckCopy,
+    /// Turns the copy into volumes, with the stamps of a move whose id is the step.
+    Publish,
+    /// Of the changes that lead to this restore point. The holder only stores them.
+    SendRestore(u64),
+    ReceiveRestore,
+    /// Refused only if nothing was changed.
+    ApplyRestore,
+    Discard,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Round {
+    pub holder: NodeId,
+    /// On the leader's clock.
+    pub started: Wall,
+    pub reason: Reason,
+    pub max_pause: Span,
+    pub history_bytes: u64,
+}
+
+/// The source's report on a round.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// The source's wall clock at the start, in microseconds.
+    pub source_clock: u64,
+    /// The copy has every write up to this long after the start.
+    pub captured_after: Span,
+    pub pause: Span,
+    pub sent_bytes: u64,
+    pub size: Size,
+    /// A file has several names.
+    pub has_links: bool,
+}
+
+/// The number of names in a tree, and the length of its regular files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Size {
+    pub files: u64,
+    pub bytes: u64,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let (interval, max_pause) = (Span::from_secs(60), Span::from_millis(250));
+        Self { interval, failover_after: None, max_age: None, max_pause, history_bytes: 1 << 30 }
+    }
+}
+
+impl Settings {
+    /// The age beyond which a copy is behind, and is not promoted automatically.
+    #[must_use]
+    pub fn max_age(&self) -> Span {
+        self.max_age.unwrap_or(Span(self.interval.0.saturating_mul(3)).max(Span::from_secs(300)))
+    }
+
+    /// # Errors
+    /// Names a setting that is out of range.
+    pub fn check(&self) -> Result<(), String> {
+        let (seconds, week) = (Span::from_secs, 7 * 86_400);
+        let rules = [
+            (Some(self.interval), seconds(1), week, "the interval must be between 1s and 168h"),
+            (
+                self.failover_after,
+                seconds(10),
+                week,
+                "the failover delay must be between 10s and 168h",
+            ),
+            (
+                Some(self.max_pause),
+                Span::from_millis(10),
+                20,
+                "the maximum pause must be between 10ms and 20s",
+            ),
+            (
+                self.max_age,
+                Span(self.interval.0.saturating_mul(2)),
+                3 * week,
+                "the maximum age must be between two intervals and 504h",
+            ),
+        ];
+        let broken = rules
+            .iter()
+            .find(|(value, min, max, _)| value.is_some_and(|it| it < *min || it > seconds(*max)));
+        broken.map_or(Ok(()), |rule| Err(rule.3.to_owned()))
+    }
+}
+
+impl Phase {
+    /// Whether tasks that use the data must not run.
+    #[must_use]
+    pub const fn blocks_tasks(self) -> bool {
+        matches!(self, Self::Stopping(_) | Self::Publishing | Self::Restoring)
+    }
+}
+
+impl Standby {
+    /// Whether the standby keeps files of this volume or bind source, and is not being removed.
+    #[must_use]
+    pub fn covers(&self, name: &str) -> bool {
+        self.phase != Phase::Removing && self.copied.data.iter().any(|it| overlaps(it, name))
+    }
+
+    #[must_use]
+    pub fn shares_data(&self, other: &Self) -> bool {
+        other.copied.data.iter().any(|name| self.covers(name))
+    }
+
+    /// The name of its state in the API.
+    #[must_use]
+    pub const fn state(&self) -> &'static str {
+        match (self.phase, self.copied.freshness) {
+            (Phase::Copying, Freshness::Incomplete) => "incomplete",
+            (Phase::Copying, Freshness::Current) => "current",
+            (Phase::Copying, Freshness::Behind) => "behind",
+            (Phase::Stopping(Goal::Restore(_)) | Phase::Restoring, _) => "restoring",
+            (Phase::Stopping(_) | Phase::Publishing, _) => "promoting",
+            (Phase::Removing, _) => "removing",
+        }
+    }
+
+    /// The payload of the store resource.
+    ///
+    /// # Errors
+    /// When the record is too large.
+    pub fn encode(&self) -> Result<Vec<u8>, WireError> {
+        wire::encode(Kind::STANDBY, VERSION, self, RECORD_BYTES_MAX)
+    }
+
+    /// # Errors
+    /// When the payload is malformed or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        wire::split(bytes, RECORD_BYTES_MAX)?.0.decode(Kind::STANDBY, VERSION)
+    }
+}
+
+impl Task {
+    /// Whether the node stops the task when its lease expires.
+    #[must_use]
+    pub fn stops_on_disconnect(&self) -> bool {
+        self.spec.on_disconnect == OnDisconnect::Stop
+            || self.service_labels.contains_key(LABEL_FENCED)
+    }
+}

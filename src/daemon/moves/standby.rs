@@ -1,0 +1,39 @@
+//! Performs the operations of `logic::standby::Coordinator`.
+
+use std::cell::Cell;
+
+use super::link::Links;
+use super::relay;
+use crate::host::transfer::Message;
+use crate::logic::standby::io::{Action, Operation};
+use crate::logic::volume_moves::io::Failure;
+use crate::model::standby::{NodeAction, Summary};
+
+pub(super) fn perform(
+    links: &Links,
+    operation: &Operation,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<Summary, Failure> {
+    use NodeAction::{ReceiveRestore, ReceiveRound, SendRestore, SendRound};
+    let (holder, standby, summary) = (operation.holder, operation.standby, Cell::default());
+    let request = |action| Message::Standby(operation.request(action));
+    let copy = |from, send, to, receive| {
+        links.open(to, request(receive), &|target| {
+            links.open(from, request(send), &|source| {
+                relay::run((from, source), (to, target), &|_, _| is_wanted())
+                    .map(|it| summary.set(it))
+            })
+        })
+    };
+    match operation.action {
+        Action::Round(round) => copy(holder, SendRound(round), standby, ReceiveRound(round)),
+        Action::StageRestore(point) => copy(standby, SendRestore(point), holder, ReceiveRestore),
+        Action::OnHolder(action) => links.call(holder, request(action)),
+        Action::OnStandby(action) => links.call(standby, request(action)),
+        Action::Prefetch(ref image) => links
+            .rpc
+            .prefetch_image(standby, image, is_wanted)
+            .map_err(|it| Failure::Refused(standby, it)),
+    }?;
+    Ok(summary.get())
+}

@@ -1,0 +1,250 @@
+//! A node's part in standby copies. The leader decides when; see `logic::standby`.
+//!
+//! This file serves the rounds. `publish` turns a copy into volumes, and `restore` uses its history.
+//!
+//! ```text
+//! volumes/_standby/KEY/     on the standby: the copy (`host::transfer::replica`)
+//! volumes/_restores/KEY/    on the holder: the changes of the last restore
+//! ```
+
+mod publish;
+mod restore;
+
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use super::{Volumes, check_name, remove_tree};
+use crate::base::collections::BTreeMap;
+use crate::base::error_chain;
+use crate::base::sync::Mutex;
+use crate::host::images::Limits;
+use crate::host::runtime::Runtime;
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::mounts::require_mounted;
+use crate::host::transfer::replica::{Member, Members, Memory, Replica};
+use crate::host::transfer::rounds::{Index, Source, Tree, exchange};
+use crate::host::transfer::{Channel, Message, PassError};
+use crate::model::restore_point::Reason;
+use crate::model::standby::{NodeAction, NodeRequest, Round};
+use crate::model::volume::is_bind;
+
+const STANDBY_DIR: &str = "_standby";
+
+/// An index is dropped at this age, so that both nodes compare all their files.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+
+/// What a node remembers between rounds.
+#[derive(Debug, Default)]
+pub(super) struct Standbys {
+    /// On the holder, by the standby's id.
+    sent: Mutex<BTreeMap<u64, Sent>>,
+    /// On the standby, by its name.
+    received: Mutex<BTreeMap<String, Memory>>,
+    /// Changes when a restore begins or ends. A pause does not stop that writer.
+    restores: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Sent {
+    data: Vec<String>,
+    index: Index,
+    created: Instant,
+}
+
+impl Runtime {
+    /// Serves one request of the leader.
+    pub(in crate::host::runtime) fn serve_standby(
+        &self,
+        request: &NodeRequest,
+        socket: &UnixStream,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        use NodeAction::*;
+        let volumes = &self.volumes;
+        request.data.iter().filter(|it| !is_bind(it)).try_for_each(|it| check_name(it))?;
+        let subject = match request.action {
+            CheckDisk => {
+                return request
+                    .data
+                    .iter()
+                    .try_for_each(|it| check_writable(&volumes.location(it)));
+            }
+            SendRound(_) | ReceiveRestore | ApplyRestore => format!("/holder/{}", request.id),
+            _ => turn_name(&volumes.replica_dir(&request.name)),
+        };
+        let _turn = volumes.transfers.take_over(&subject, socket)?;
+        match request.action {
+            CheckDisk => Ok(()),
+            SendRound(round) => self.send_round(request, &round, channel),
+            ReceiveRound(round) => volumes.receive_round(request, &round, channel),
+            CheckCopy => self.check_copy(request).map(drop),
+            Publish => self.publish_copy(request),
+            SendRestore(point) => volumes.send_restore(request, point, channel),
+            ReceiveRestore => self.receive_restore(request, channel),
+            ApplyRestore => volumes.apply_restore(request),
+            Discard => volumes.discard_copy(request),
+        }
+    }
+
+    fn send_round(
+        &self,
+        request: &NodeRequest,
+        round: &Round,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let (volumes, data) = (&self.volumes, &request.data);
+        let identify = || -> Result<_, PassError> {
+            volumes.check_claims(
+                data.iter().filter(|it| !is_bind(it)).cloned().collect::<Vec<_>>().as_slice(),
+            )?;
+            let members = Vec::from_iter(data.iter().map(|name| volumes.member(name)));
+            Ok((members, volumes.standbys.restores.load(Ordering::SeqCst)))
+        };
+        let (identity, tree) = (identify()?, volumes.live_tree(data)?);
+        identity.0.iter().try_for_each(|it| channel.send(&Message::Member(it.clone())))?;
+        // A comparison takes long, so it waits for a round that no task waits for.
+        let may_compare =
+            round.reason == Reason::Interval && round.max_pause.as_std() < COMPARISON_INTERVAL;
+        let known = volumes.standbys.sent.lock().remove(&request.id);
+        let mut sent =
+            match known.filter(|it| !may_compare || it.created.elapsed() < COMPARISON_INTERVAL) {
+                Some(sent) => sent,
+                None => Sent { data: data.clone(), index: Index::new()?, created: Instant::now() },
+            };
+        let while_paused = &|work: &mut dyn FnMut()| self.while_paused(data, work);
+        let source = Source {
+            tree: &tree,
+            while_paused,
+            pause_max: round.max_pause.as_std(),
+            spool_dir: &volumes.root,
+        };
+        let result = exchange::send(source, &mut sent.index, channel, &|| {
+            let replaced = || PassError::Busy("the data was replaced during the round".to_owned());
+            if identify()? == identity { Ok(()) } else { Err(replaced()) }
+        });
+        volumes.standbys.sent.lock().insert(request.id, sent);
+        result.and_then(|()| channel.expect(&Message::Done))
+    }
+
+    /// Calls `work` while the writers of these volumes and bind sources are paused.
+    pub(crate) fn while_paused(
+        &self,
+        data: &[String],
+        work: &mut dyn FnMut(),
+    ) -> Result<(), String> {
+        let pause = self.pause_writers(data).map_err(|error| error.full_text())?;
+        work();
+        pause.renew().map_err(|error| error_chain::format(&error))
+    }
+}
+
+impl Volumes {
+    /// Frees the indexes of data that has no standby, or is no longer claimed on this node.
+    pub(super) fn drop_indexes(&self, has_standby: &dyn Fn(&String) -> bool) {
+        self.standbys.sent.lock().retain(|_, it| it.data.iter().any(has_standby));
+    }
+
+    fn receive_round(
+        &self,
+        request: &NodeRequest,
+        round: &Round,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let mut members = Members::new();
+        for name in &request.data {
+            let Message::Member(member) = channel.receive()? else {
+                return Err(PassError::protocol("no description of a volume"));
+            };
+            self.check_destination(name)?;
+            members.insert(name.clone(), member);
+        }
+        let mut replica = Replica::open(self.replica_dir(&request.name))?;
+        if replica.state.promotion.is_some() && replica.state.id == request.id {
+            return Err(PassError::Failed(
+                "this standby was already promoted: remove it, and add it again".to_owned(),
+            ));
+        }
+        let mut memory = self.standbys.received.lock().remove(&request.name).unwrap_or_default();
+        let result = replica.receive((request.id, round), members, &mut memory, reserve(), channel);
+        self.standbys.received.lock().insert(request.name.clone(), memory);
+        result
+    }
+
+    fn discard_copy(&self, request: &NodeRequest) -> Result<(), PassError> {
+        let Replica { directory, state } = Replica::open(self.replica_dir(&request.name))?;
+        if state.id > request.id || !directory.exists() {
+            return Ok(());
+        }
+        self.standbys.received.lock().remove(&request.name);
+        Ok(remove_tree(&self.move_to_trash(&directory)?)?)
+    }
+
+    /// Opens a copy for work other than a round. That work undoes a suspended round.
+    fn take_replica(&self, directory: PathBuf) -> Result<Replica, PassError> {
+        let replica = Replica::open(directory)?;
+        if replica.has_unfinished_round() {
+            self.standbys
+                .received
+                .lock()
+                .retain(|name, _| self.replica_dir(name) != replica.directory);
+        }
+        Ok(replica)
+    }
+
+    fn replica_dir(&self, name: &str) -> PathBuf {
+        self.root.join(STANDBY_DIR).join(Tree::key(name))
+    }
+
+    /// Where tasks find a volume or bind source on this node.
+    pub(in crate::host::runtime) fn location(&self, name: &str) -> PathBuf {
+        if is_bind(name) { name.into() } else { self.data_dir(name) }
+    }
+
+    fn live_tree(&self, data: &[String]) -> Result<Tree, RuntimeError> {
+        data.iter().try_fold(Tree::default(), |tree, name| {
+            let path = self.location(name);
+            if is_bind(name) {
+                require_mounted(&path)?
+            } else {
+                drop(self.open_content(name)?)
+            }
+            Ok(tree.with(name, path.canonicalize().context("open", &path)?))
+        })
+    }
+
+    fn member(&self, name: &str) -> Member {
+        let copy = self.index.stamp(name).unwrap_or_default().id;
+        self.get(name)
+            .map(|it| Member { labels: it.labels, created_us: it.created.0, copy })
+            .unwrap_or_default()
+    }
+}
+
+/// The name under which requests take turns at a copy. No volume has it.
+fn turn_name(directory: &Path) -> String {
+    directory.to_string_lossy().into_owned()
+}
+
+fn reserve() -> u64 {
+    Limits::default().disk_reserve_bytes
+}
+
+/// Fails if the file system is read-only. Writes nothing.
+fn check_writable(path: &Path) -> Result<(), PassError> {
+    use rustix::fs::{Access, access, major, minor, stat};
+    // After an error, newer kernels stop ext4 without marking the mount as read-only.
+    let is_stopped = stat(path).is_ok_and(|stat| {
+        let device = format!("{}:{}", major(stat.st_dev), minor(stat.st_dev));
+        let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        let mounts = table.lines().filter(|line| line.split(' ').nth(2) == Some(&device));
+        let mut options =
+            mounts.filter_map(|line| line.rsplit(' ').next()).flat_map(|it| it.split(','));
+        options.any(|it| matches!(it, "emergency_ro" | "shutdown"))
+    });
+    if is_stopped || access(path, Access::WRITE_OK) == Err(rustix::io::Errno::ROFS) {
+        return Err(PassError::Failed(format!("the file system of {path:?} is read-only")));
+    }
+    Ok(())
+}

@@ -1,0 +1,174 @@
+//! Turns a standby copy into volumes and bind sources. Files that are in the way get another name.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use crate::host::os::clock;
+use crate::host::runtime::Runtime;
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::mounts::require_mounted;
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::claims::new_stamp;
+use crate::host::runtime::volume::transfer::sync_dir;
+use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, remove_tree};
+use crate::host::transfer::replica::Replica;
+use crate::host::transfer::rounds::{self, Applier, Tree, links};
+use crate::host::transfer::{PassError, Space};
+use crate::model::standby::NodeRequest;
+use crate::model::volume::{describe, is_bind};
+use crate::model::volume_copy::Stamp;
+
+impl Runtime {
+    /// Fails unless this node can publish a complete round of the standby.
+    pub(super) fn check_copy(&self, request: &NodeRequest) -> Result<Replica, PassError> {
+        let replica = self.volumes.take_replica(self.volumes.replica_dir(&request.name))?;
+        let point = replica.require_complete()?;
+        super::check_writable(&replica.directory)?;
+        self.check_unused(&request.data)?;
+        for name in &request.data {
+            if replica.state.id != request.id || !point.data.contains(name) {
+                return Err(PassError::Failed(format!(
+                    "this standby has no complete copy of {}",
+                    describe(name)
+                )));
+            }
+            self.volumes.check_destination(name)?;
+        }
+        Ok(replica)
+    }
+
+    pub(super) fn check_unused(&self, data: &[String]) -> Result<(), PassError> {
+        match self.running_writers(data)?.first() {
+            Some(task) => Err(PassError::Failed(format!(
+                "task {task} can write to the files that would be replaced: stop its service"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn publish_copy(&self, request: &NodeRequest) -> Result<(), PassError> {
+        let volumes = &self.volumes;
+        let mut replica = Replica::open(volumes.replica_dir(&request.name))?;
+        if replica.state.promotion != Some(request.step) {
+            replica = self.check_copy(request)?;
+            replica.state.promotion = Some(request.step);
+            replica.save()?;
+        }
+        // An earlier attempt has published those that are gone.
+        for name in request.data.iter().filter(|it| replica.member_dir(it).join(DATA_DIR).exists())
+        {
+            let (staged, tree) =
+                (replica.member_dir(name), replica.tree(std::slice::from_ref(name)));
+            links::join(&tree)?;
+            tree.sync()?;
+            if is_bind(name) {
+                publish_bind(name, &staged.join(DATA_DIR), &tree)?;
+                remove_tree(&volumes.move_to_trash(&staged)?)?;
+            } else {
+                let member = replica.state.members.get(name).cloned().unwrap_or_default();
+                VolumeMetadata { labels: member.labels, created_us: member.created_us }
+                    .write(&staged)?;
+                let _guard = volumes.lock.lock();
+                volumes.set_aside(name)?;
+                volumes.install(&staged, name, Stamp::of_move(request.step, name))?;
+            }
+        }
+        sync_dir(&volumes.root)?;
+        log_err!(warn, replica.clear(), "cannot delete the history of a promoted copy");
+        Ok(())
+    }
+}
+
+impl Volumes {
+    /// Fails if a promotion could not put a bind source in its place.
+    pub(super) fn check_destination(&self, name: &str) -> Result<(), PassError> {
+        if !is_bind(name) {
+            return Ok(());
+        }
+        require_mounted(Path::new(name))?;
+        let (path, device) = (resolve(name), |path: &Path| path.metadata().map(|it| it.dev()).ok());
+        if self.root.starts_with(&path)
+            || device(&path).is_some_and(|it| Some(it) != path.parent().and_then(device))
+        {
+            return Err(PassError::Failed(format!(
+                "a promotion could not replace {name:?}, because it is a mount point or holds the \
+                 data root: bind a directory inside it"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Makes a directory with `_data` the volume `name`. The caller holds the lock.
+    pub(super) fn install(
+        &self,
+        staged: &Path,
+        name: &str,
+        stamp: Stamp,
+    ) -> Result<(), RuntimeError> {
+        let volume_dir = self.root.join(name);
+        self.write_stamp(staged, stamp)?;
+        fs::set_permissions(staged, fs::Permissions::from_mode(0o701))
+            .and_then(|()| fs::rename(staged, &volume_dir))
+            .context("create the volume", &volume_dir)?;
+        let synced = sync_dir(&self.root);
+        self.reindex(name);
+        synced
+    }
+
+    /// Renames an existing volume. Without its labels, no project removes or adopts it.
+    fn set_aside(&self, name: &str) -> Result<(), RuntimeError> {
+        let volume_dir = self.root.join(name);
+        if volume_dir.symlink_metadata().is_err() {
+            return Ok(());
+        }
+        let aside = unused_name(&volume_dir);
+        log::warn!("keeping the previous volume {name} of this node as {aside}");
+        VolumeMetadata::default().write(&volume_dir)?;
+        self.install(&volume_dir, &aside, new_stamp())
+    }
+}
+
+fn publish_bind(name: &str, staged: &Path, tree: &Tree) -> Result<(), PassError> {
+    let path = resolve(name);
+    let parent = path.parent().unwrap_or(&path);
+    create_dir(parent, 0o755)?;
+    if path.symlink_metadata().is_ok() && fs::remove_dir(&path).is_err() {
+        let aside = parent.join(unused_name(&path));
+        log::warn!("keeping the previous {path:?} of this node as {aside:?}");
+        fs::rename(&path, aside).context("rename", &path)?;
+    }
+    match fs::rename(staged, &path) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            let temporary = parent.join(format!(".skep-standby-{}", Tree::key(name)));
+            remove_tree(&temporary)?;
+            let (copy, disk) = (
+                Tree::default().with(name, temporary.clone()),
+                File::open(parent).context("open", parent)?,
+            );
+            rounds::copy(tree, &mut Applier::new(&copy, Space::unsized_copy(&disk, 0)))?;
+            links::join(&copy)?;
+            copy.sync()?;
+            fs::rename(temporary, &path)
+        }
+        result => result,
+    }
+    .context("create", &path)?;
+    Tree::default().with(name, path).sync()
+}
+
+/// The user may have linked a bind source to another disk.
+fn resolve(name: &str) -> PathBuf {
+    fs::canonicalize(name).unwrap_or_else(|_| name.into())
+}
+
+/// `NAME.replaced-DATE-NUMBER`.
+fn unused_name(path: &Path) -> String {
+    let (name, (year, month, day)) =
+        (path.file_name().unwrap_or_default().to_string_lossy(), clock::wall().date());
+    let name = &name[..name.floor_char_boundary(220)];
+    let mut names =
+        (1..u32::MAX).map(|number| format!("{name}.replaced-{year}{month:02}{day:02}-{number}"));
+    names.find(|it| path.with_file_name(it).symlink_metadata().is_err()).unwrap_or_default()
+}

@@ -1,0 +1,188 @@
+//! Restores a point of a standby's history: in place on the holder, or into a new volume.
+//!
+//! For a restore in place, the holder equals the newest point. It stores all changes before it
+//! applies the first, so it can finish after a crash and without the standby.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use super::{STANDBY_DIR, reserve, turn_name};
+use crate::host::os::clock;
+use crate::host::runtime::Runtime;
+use crate::host::runtime::error::IoContext;
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::claims::new_stamp;
+use crate::host::runtime::volume::transfer::sync_dir;
+use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, check_name, remove_tree};
+use crate::host::transfer::replica::Replica;
+use crate::host::transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
+use crate::host::transfer::rounds::{self, Applier, Sink, Tree, links};
+use crate::host::transfer::{Channel, Message, PassError, Space};
+use crate::model::restore_point::Point;
+use crate::model::standby::NodeRequest;
+use crate::model::volume::describe;
+
+const RESTORES_DIR: &str = "_restores";
+
+impl Runtime {
+    pub(super) fn receive_restore(
+        &self,
+        request: &NodeRequest,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let (volumes, directory) = (&self.volumes, self.volumes.restore_dir(request));
+        self.check_unused(&request.data)?;
+        request.data.iter().try_for_each(|it| super::check_writable(&volumes.location(it)))?;
+        // A deposed leader must not replace the changes of a restore that has begun.
+        if fs::read_dir(&directory).into_iter().flatten().flatten().any(|it| {
+            it.file_name().to_str().and_then(|it| it.split('-').nth(1)?.parse().ok())
+                > Some(request.step)
+        }) {
+            return Err(PassError::Failed("a later restore has begun".to_owned()));
+        }
+        remove_tree(&directory)?;
+        create_dir(&directory, 0o700)?;
+        directory.ancestors().skip(1).take(2).try_for_each(sync_dir)?;
+        let disk = File::open(&directory).context("open", &directory)?;
+        let (mut space, mut bytes) = (Space::unsized_copy(&disk, reserve()), 0);
+        let mut changes = SegmentWriter::create(directory.join("staged"))?;
+        links::split(&volumes.live_tree(&request.data)?, &mut changes)?;
+        loop {
+            match channel.receive()? {
+                Message::Change(change) => changes.write(change, channel.data())?,
+                Message::End => break,
+                _ => return Err(PassError::protocol("an unexpected message")),
+            }
+            bytes += channel.data().len() as u64;
+            space.take(channel.data().len() as u64)?;
+        }
+        // Applying them may take as much space again.
+        Space::check(&disk, None, bytes, 0)?;
+        changes.finish()
+    }
+}
+
+impl Volumes {
+    pub(super) fn send_restore(
+        &self,
+        request: &NodeRequest,
+        number: u64,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let replica = Replica::open(self.replica_dir(&request.name))?;
+        let point = replica.point(number)?;
+        if let Some(name) = request.data.iter().find(|it| !point.data.contains(it)) {
+            return Err(PassError::Failed(format!(
+                "the restore point is older than {}: choose a later one, or use --into",
+                describe(name)
+            )));
+        }
+        replica.rewind(point, channel)?;
+        channel.send(&Message::End)?;
+        channel.expect(&Message::Done)
+    }
+
+    /// The file of the changes is named `staged`, then `applying-STEP`, `linking-STEP` and
+    /// `done-STEP`.
+    pub(super) fn apply_restore(&self, request: &NodeRequest) -> Result<(), PassError> {
+        let directory = self.restore_dir(request);
+        let [applying, linking, done] = ["applying", "linking", "done"]
+            .map(|it| directory.join(format!("{it}-{}", request.step)));
+        let (staged, has_begun) =
+            (directory.join("staged"), applying.exists() || linking.exists() || done.exists());
+        if !has_begun && !is_intact(&staged) {
+            return Err(PassError::Failed(
+                "the changes of the restore are missing or damaged: restore again".to_owned(),
+            ));
+        }
+        let rename = |from: &PathBuf, to: &PathBuf| {
+            fs::rename(from, to).context("rename", from).and_then(|()| sync_dir(&directory))
+        };
+        let apply = || -> Result<(), PassError> {
+            let tree = self.live_tree(&request.data)?;
+            if !has_begun {
+                rename(&staged, &applying)?;
+            }
+            if applying.exists() {
+                read_segment(&applying, &mut Applier::for_replay(&tree))?;
+                tree.sync()?;
+                rename(&applying, &linking)?;
+            }
+            if linking.exists() {
+                fs::write(&linking, "").context("write", &linking)?;
+                links::join(&tree)?;
+                tree.sync()?;
+                rename(&linking, &done)?;
+            }
+            Ok(())
+        };
+        self.standbys.restores.fetch_add(1, Ordering::SeqCst);
+        let result = apply();
+        self.standbys.restores.fetch_add(1, Ordering::SeqCst);
+        // The files may be a mixture, so the leader must not give up.
+        result.map_err(|error| PassError::Busy(error.to_string()))
+    }
+
+    /// The restore points that this node has of a volume or bind source, oldest first.
+    pub(crate) fn restore_points(&self, name: &str) -> Vec<Point> {
+        let mut points = self.find_replica(name).map(|it| it.state.points).unwrap_or_default();
+        points.retain(|it| it.data.iter().any(|it| it == name));
+        points
+    }
+
+    /// Creates the volume `new` from a restore point of `name`. Needs no manager.
+    pub(crate) fn restore_into(&self, name: &str, number: u64, new: &str) -> Result<(), PassError> {
+        check_name(new)?;
+        let check_new = || match self.root.join(new).symlink_metadata() {
+            Ok(_) => Err(PassError::Failed(format!("volume {new} exists: choose another name"))),
+            Err(_) => Ok(()),
+        };
+        check_new()?;
+        let found = self.find_replica(name).map(|it| it.directory);
+        let directory = found.ok_or_else(|| {
+            PassError::Failed(format!("this node has no standby copy of {}", describe(name)))
+        })?;
+        let subject = turn_name(&directory);
+        let _turn = self.transfers.wait_for_turn(&subject)?;
+        let (replica, staged) = (self.take_replica(directory)?, self.trash_path());
+        let restore = || {
+            replica.require_complete()?;
+            let (point, mut data) = (replica.point(number)?, staged.join(DATA_DIR));
+            create_dir(&staged, 0o700)?;
+            if replica.member_dir(name).join(DATA_DIR).is_file() {
+                create_dir(&data, 0o755)?;
+                data.push(name.rsplit('/').next().unwrap_or(name));
+            }
+            let (tree, disk) =
+                (Tree::default().with(name, data), File::open(&staged).context("open", &staged)?);
+            let space = || Space::unsized_copy(&disk, reserve());
+            rounds::copy(&replica.tree(&[name.to_owned()]), &mut Applier::new(&tree, space()))?;
+            replica.rewind(point, &mut Applier::for_replay(&tree))?;
+            links::join(&tree)?;
+            VolumeMetadata { created_us: clock::wall().0, ..<_>::default() }.write(&staged)?;
+            tree.sync()?;
+            let _guard = self.lock.lock();
+            check_new()?;
+            Ok(self.install(&staged, new, new_stamp())?)
+        };
+        let result = restore();
+        log_err_chain!(warn, remove_tree(&staged), "cannot remove an unfinished restore");
+        result
+    }
+
+    /// The newest copy that has the name in its history.
+    fn find_replica(&self, name: &str) -> Option<Replica> {
+        let entries = fs::read_dir(self.root.join(STANDBY_DIR)).ok()?.flatten();
+        let replicas = entries.filter_map(|it| Replica::open(it.path()).ok());
+        let has_name =
+            |it: &Replica| it.state.points.iter().flat_map(|it| &it.data).any(|it| it == name);
+        replicas
+            .filter(|it| it.state.promotion.is_none() && has_name(it))
+            .max_by_key(|it| it.state.id)
+    }
+
+    fn restore_dir(&self, request: &NodeRequest) -> PathBuf {
+        self.root.join(RESTORES_DIR).join(Tree::key(&request.name))
+    }
+}

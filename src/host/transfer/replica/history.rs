@@ -1,0 +1,79 @@
+//! Thins the restore points of a copy, and leads back to one of them.
+
+use super::{Replica, State};
+use crate::host::os::tree::remove_tree;
+use crate::host::transfer::rounds::undo::LogWriter;
+use crate::host::transfer::rounds::{Sink, Tree};
+use crate::host::transfer::{PassError, Space};
+use crate::model::restore_point::{self, Point, Removal};
+use crate::model::standby::Round;
+
+impl Replica {
+    pub(crate) fn point(&self, number: u64) -> Result<&Point, PassError> {
+        let found = self.state.points.iter().find(|it| it.number == number);
+        found.ok_or_else(|| {
+            PassError::Failed(
+                "the restore point no longer exists: see 'skep volume history'".to_owned(),
+            )
+        })
+    }
+
+    /// Emits the changes that lead from the newest point back to an earlier one.
+    pub(crate) fn rewind(&self, to: &Point, sink: &mut dyn Sink) -> Result<(), PassError> {
+        let mut later = self.state.points.iter().rev().filter(|it| it.number >= to.number);
+        later.try_for_each(|point| self.log(point).replay(sink))
+    }
+
+    /// Removes the points that the history has no room for. `before` is the state before the round.
+    pub(super) fn limit_history<'a>(
+        &mut self,
+        round: &Round,
+        before: &State,
+        space: &dyn Fn() -> Space<'a>,
+    ) -> Result<(), PassError> {
+        // The restore that this round precedes needs its point.
+        if round.reason == restore_point::Reason::Restore {
+            return Ok(());
+        }
+        let mut may_merge = true;
+        while let Some(removal) =
+            restore_point::next_removal(&self.state.points, round.history_bytes, may_merge)
+        {
+            match removal {
+                Removal::Oldest => drop(self.state.points.remove(0)),
+                Removal::Merge(range) => {
+                    let merged = self.merge(range, space());
+                    may_merge = merged.is_ok();
+                    log_err!(warn, merged, "cannot merge restore points");
+                }
+            }
+            self.save()?;
+        }
+        if self.state == *before { Ok(()) } else { self.remove_unused().map_err(self.failed()) }
+    }
+
+    /// Appends the logs of these points to that of the point before them.
+    fn merge(&mut self, range: std::ops::Range<usize>, space: Space<'_>) -> Result<(), PassError> {
+        let mut writer = LogWriter::open(self.log(&self.state.points[range.start - 1]), space)?;
+        self.state.points[range.clone()].iter().try_for_each(|it| writer.append(&self.log(it)))?;
+        let kept = &mut self.state.points[range.start - 1];
+        (kept.segments, kept.bytes) = (writer.log.segments, writer.log.bytes());
+        self.state.points.drain(range);
+        Ok(())
+    }
+
+    fn remove_unused(&self) -> std::io::Result<()> {
+        let points = &self.state.points;
+        let logs: Vec<_> = points.iter().map(|it| it.number.to_string()).collect();
+        let members = points.iter().flat_map(|it| &it.data).map(|it| Tree::key(it)).collect();
+        for (directory, used) in [("undo", logs), ("data", members)] {
+            for entry in std::fs::read_dir(self.directory.join(directory))? {
+                let path = entry?.path();
+                if !used.iter().any(|name| path.ends_with(name)) {
+                    remove_tree(&path)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

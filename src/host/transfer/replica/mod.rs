@@ -1,0 +1,282 @@
+//! A standby's copy of a group of volumes, with its restore points.
+//!
+//! ```text
+//! state              the restore points; writing it commits a round
+//! data/KEY/_data     the files of one volume or bind source
+//! undo/NUMBER/       the log that leads back to this point from the next one
+//! ```
+//!
+//! **Invariant:** the files with the newest point's log applied are exactly that point. That log
+//! belongs to the unfinished round. A copy without a point is incomplete.
+
+mod history;
+
+use std::fs::File;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::rounds::exchange::{self, Begin};
+use super::rounds::undo::{Log, LogWriter, Recorder};
+use super::rounds::{Applier, Tree};
+use super::{Channel, Message, PassError, Space};
+use crate::base::collections::BTreeMap;
+use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::host::disk::state_file;
+use crate::host::os::tree::remove_tree;
+use crate::model::encoding::wire::Kind;
+use crate::model::restore_point::{self, Point, Reason};
+use crate::model::service::Labels;
+use crate::model::standby::{Round, Summary};
+
+const STATE_VERSION: u16 = 1;
+
+/// What a volume has besides its files. The default for a bind source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) labels: Labels,
+    pub(crate) created_us: u64,
+    /// The ID in the stamp of the holder's copy.
+    pub(crate) copy: u64,
+}
+
+pub(crate) type Members = BTreeMap<String, Member>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct State {
+    /// The standby whose round has ended last.
+    pub(crate) id: u64,
+    holder: Option<NodeId>,
+    pub(crate) members: Members,
+    /// Of the last round that changed something.
+    summary: Summary,
+    /// Oldest first.
+    pub(crate) points: Vec<Point>,
+    /// The promotion that has begun to take the files.
+    pub(crate) promotion: Option<u64>,
+}
+
+/// What a standby remembers between rounds.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Memory {
+    token: u64,
+    /// The token is void if the newest point or the names are no longer these.
+    context: (Option<u64>, Vec<String>),
+    source_clock: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Replica {
+    pub(crate) directory: PathBuf,
+    pub(crate) state: State,
+}
+
+impl Replica {
+    /// A copy that does not exist, or whose state is damaged, is incomplete.
+    pub(crate) fn open(directory: PathBuf) -> Result<Self, PassError> {
+        let state =
+            match state_file::read(&directory.join("state"), Kind::STANDBY_STATE, STATE_VERSION) {
+                Err(error) if error.is_damage() => {
+                    log_chain!(error, error, "a standby copy has lost its restore points");
+                    None
+                }
+                result => result.map_err(|error| PassError::Failed(error_chain::format(&error)))?,
+            };
+        Ok(Self { directory, state: state.unwrap_or_default() })
+    }
+
+    pub(crate) fn save(&self) -> Result<(), PassError> {
+        state_file::write(
+            &self.directory.join("state"),
+            Kind::STANDBY_STATE,
+            STATE_VERSION,
+            &self.state,
+        )
+        .map_err(|error| PassError::Failed(error_chain::format(&error)))
+    }
+
+    /// The directory that holds `_data`.
+    pub(crate) fn member_dir(&self, name: &str) -> PathBuf {
+        self.directory.join("data").join(Tree::key(name))
+    }
+
+    pub(crate) fn tree(&self, names: &[String]) -> Tree {
+        names.iter().fold(Tree::default(), |tree, name| {
+            tree.with(name, self.member_dir(name).join("_data"))
+        })
+    }
+
+    /// Receives one round. Writes nothing if the source has not changed.
+    pub(crate) fn receive(
+        &mut self,
+        (id, round): (u64, &Round),
+        members: Members,
+        memory: &mut Memory,
+        reserve: u64,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let (begin, names) = (Begin::receive(channel)?, Vec::from_iter(members.keys().cloned()));
+        let is_known = begin.continues(std::mem::take(&mut memory.token))
+            && memory.context == (self.newest(), names.clone());
+        if !is_known {
+            self.prepare_comparison(&names)?;
+        }
+        let is_replaced = |(name, old): (&String, &Member)| {
+            members.get(name).is_some_and(|new| new.copy != old.copy)
+        };
+        let is_replaced =
+            self.state.holder != Some(round.holder) || self.state.members.iter().any(is_replaced);
+        if is_known {
+            channel.send(&Message::Accept)?;
+        } else {
+            let is_comparable = !is_replaced && self.state.members.keys().eq(&names);
+            let clock = memory.source_clock.max(self.state.summary.source_clock);
+            begin.describe(self.tree(&names), if is_comparable { clock } else { 0 }, channel)?;
+        }
+        let (tree, disk) = (self.tree(&names), File::open(&self.directory).map_err(self.failed())?);
+        let space = || Space::unsized_copy(&disk, reserve);
+        let mut applier = Applier::new(&tree, space());
+        let summary = match self.open_log()? {
+            Some(log) => exchange::receive(
+                &mut Recorder::new(applier, LogWriter::open(log, space())?),
+                channel,
+            ),
+            None => exchange::receive(&mut applier, channel),
+        }?;
+        if let Some(summary) = summary {
+            let before = self.state.clone();
+            (self.state.id, self.state.holder, self.state.members) =
+                (id, Some(round.holder), members);
+            self.add_point(round, summary, is_replaced)?;
+            if self.state != before {
+                tree.sync()?;
+                self.save()?;
+            }
+            memory.source_clock = summary.source_clock;
+            log_err!(
+                warn,
+                self.limit_history(round, &before, &space),
+                "cannot thin the history of {names:?}"
+            );
+        }
+        (memory.token, memory.context) = (begin.next_token, (self.newest(), names));
+        channel.send(&Message::Accept)
+    }
+
+    /// Undoes an unfinished round. Fails unless the files are then those of the newest point.
+    pub(crate) fn require_complete(&self) -> Result<&Point, PassError> {
+        let newest = self.state.points.last().filter(|_| self.state.promotion.is_none());
+        let (Some(point), Some(log)) = (newest, self.open_log()?) else {
+            return Err(PassError::Failed("the standby has no complete copy".to_owned()));
+        };
+        let tree = self.tree(&point.data);
+        log.roll_back(&tree)?;
+        let (found, expected) = (tree.size()?, self.state.summary.size);
+        if found != expected {
+            return Err(PassError::Failed(format!(
+                "the standby copy is damaged: it has {} files with {} bytes instead of {} with {}; \
+                 what is left is in {:?}",
+                found.files,
+                found.bytes,
+                expected.files,
+                expected.bytes,
+                self.directory.join("data")
+            )));
+        }
+        Ok(point)
+    }
+
+    pub(crate) fn has_unfinished_round(&self) -> bool {
+        !matches!(self.open_log(), Ok(Some(Log { segments: 0, .. })))
+    }
+
+    /// Deletes the files and the history, but not the state.
+    pub(crate) fn clear(&self) -> Result<(), PassError> {
+        ["data", "undo"]
+            .iter()
+            .try_for_each(|it| remove_tree(&self.directory.join(it)))
+            .map_err(self.failed())
+    }
+
+    /// Brings the copy to its newest point, or else makes it an incomplete one.
+    fn prepare_comparison(&mut self, names: &[String]) -> Result<(), PassError> {
+        if self.state.promotion.is_some() {
+            self.clear()?;
+        }
+        let old = Vec::from_iter(self.state.members.keys().cloned());
+        for name in names.iter().chain(&old) {
+            create_dir(&self.member_dir(name)).map_err(self.failed())?;
+        }
+        let log = self.open_log().ok().flatten().filter(Log::is_intact);
+        let tree = self.tree(&old);
+        let is_restored = log.map(|log| log.roll_back(&tree)).transpose()?.is_some();
+        if is_restored && tree.size()? == self.state.summary.size {
+            return Ok(());
+        }
+        if self.newest().is_some() {
+            if self.state.promotion.is_none() {
+                log::error!(
+                    "the standby copy of {old:?} is damaged: copying it again, without its history"
+                );
+            }
+            self.state = State::default();
+            self.save()?;
+        }
+        remove_tree(&self.directory.join("undo")).map_err(self.failed())
+    }
+
+    /// Records the round in the state, unless it equals the newest point.
+    fn add_point(
+        &mut self,
+        round: &Round,
+        summary: Summary,
+        is_replaced: bool,
+    ) -> Result<(), PassError> {
+        let (log, data) = (self.open_log()?, Vec::from_iter(self.state.members.keys().cloned()));
+        let mut number = 1;
+        if let (Some(newest), Some(log)) = (self.state.points.last_mut(), log) {
+            if log.segments == 0 && newest.data == data && round.reason == Reason::Interval {
+                return Ok(());
+            }
+            if is_replaced && newest.reason == Reason::Interval {
+                newest.reason = Reason::Replacement;
+            }
+            newest.ended = round.started;
+            (newest.segments, newest.bytes, number) =
+                (log.segments, log.bytes(), newest.number + 1);
+        }
+        let time =
+            restore_point::next_time(&self.state.points, round.started, summary.captured_after);
+        let point =
+            Point { number, time, ended: time, reason: round.reason, data, segments: 0, bytes: 0 };
+        create_dir(&self.log(&point).directory).map_err(self.failed())?;
+        self.state.summary = summary;
+        self.state.points.push(point);
+        Ok(())
+    }
+
+    fn newest(&self) -> Option<u64> {
+        self.state.points.last().map(|it| it.number)
+    }
+
+    /// The log of the unfinished round. The first copy has none.
+    fn open_log(&self) -> Result<Option<Log>, PassError> {
+        let newest = self.state.points.last().filter(|_| self.state.promotion.is_none());
+        newest.map(|point| Log::find(self.log(point).directory)).transpose()
+    }
+
+    fn log(&self, point: &Point) -> Log {
+        let directory = self.directory.join("undo").join(point.number.to_string());
+        Log { directory, segments: point.segments }
+    }
+
+    fn failed(&self) -> impl Fn(std::io::Error) -> PassError {
+        |error| PassError::file("write", &self.directory.to_string_lossy(), &error)
+    }
+}
+
+fn create_dir(path: &Path) -> std::io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}

@@ -1,0 +1,67 @@
+//! One change of a tree, as rounds send it and as undo logs store it.
+//!
+//! A change states a result and does not depend on the previous content. A sequence that a crash
+//! has interrupted can therefore be applied again from its start.
+
+use std::io::Read;
+
+use serde::{Deserialize, Serialize};
+
+use crate::host::transfer::metadata::Metadata;
+use crate::host::transfer::protocol::FileKind;
+use crate::host::transfer::{Channel, FrameReader, Message, PassError};
+
+/// The first component of a path is the key of a root of the [`Tree`](super::Tree).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// An existing directory keeps its entries, and a regular file its content up to the size.
+    Put {
+        path: Vec<u8>,
+        kind: FileKind,
+        metadata: Metadata,
+    },
+    /// A block of the last `Put`. Its bytes follow the message.
+    Block(u32),
+    /// These blocks of the last `Put` hold only zeros.
+    Zeros {
+        start: u32,
+        end: u32,
+    },
+    Remove {
+        path: Vec<u8>,
+    },
+    /// Within a pass, each path occurs once, and after its directory.
+    EndOfPass,
+}
+
+/// Receives changes, each with the bytes that follow it.
+pub(crate) trait Sink {
+    fn write(&mut self, change: Change, data: &[u8]) -> Result<(), PassError>;
+}
+
+impl Sink for Channel<'_> {
+    fn write(&mut self, change: Change, data: &[u8]) -> Result<(), PassError> {
+        self.send_data(&Message::Change(change), data)
+    }
+}
+
+/// Drops all changes.
+pub(super) struct Discard;
+
+impl Sink for Discard {
+    fn write(&mut self, _: Change, _: &[u8]) -> Result<(), PassError> {
+        Ok(())
+    }
+}
+
+/// Passes on stored changes, up to [`Message::End`].
+pub(super) fn replay(input: &mut dyn Read, sink: &mut dyn Sink) -> Result<(), PassError> {
+    let mut reader = FrameReader::new(input);
+    loop {
+        match reader.read() {
+            Ok(Message::Change(change)) => sink.write(change, reader.data())?,
+            Ok(Message::End) => return sink.write(Change::EndOfPass, &[]),
+            _ => return Err(PassError::Failed("cannot read the stored changes".to_owned())),
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Both ends of a round between two nodes.
+//!
+//! ```text
+//! source → target    Begin
+//! target → source    Accept, if the token names its state; otherwise Describe and its index
+//! source → target    changes, then Commit or Suspend
+//! target → source    Accept
+//! ```
+//!
+//! Tokens are kept only in memory. After a restart or a lost connection, both nodes therefore read
+//! all their files, and only the differences are sent.
+
+use serde::{Deserialize, Serialize};
+
+use super::change::Discard;
+use super::index::{self, Block};
+use super::{Change, Index, RoundError, Sink, Source, Tree, scan};
+use crate::host::transfer::{Channel, Message, PassError};
+use crate::model::standby::Summary;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum RoundMessage {
+    Begin(Begin),
+    /// With [`Summary::source_clock`] of the copy's last round from this source, or 0.
+    Describe(u64),
+    /// Hashes of the next entry.
+    Blocks(Vec<Block>),
+    /// Its children follow, up to `Leave`.
+    Entry {
+        name: Vec<u8>,
+        header: u64,
+    },
+    Commit(Summary),
+    Suspend,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Begin {
+    /// The state that the source's index describes, or 0.
+    token: u64,
+    /// Names the state after this round.
+    pub(crate) next_token: u64,
+    seed: u64,
+}
+
+/// Runs a round. `check` can still refuse its commit.
+pub(crate) fn send(
+    source: Source<'_>,
+    index: &mut Index,
+    channel: &mut Channel<'_>,
+    check: &dyn Fn() -> Result<(), PassError>,
+) -> Result<(), PassError> {
+    let begin = Begin {
+        token: std::mem::take(&mut index.token),
+        next_token: index::random()?,
+        seed: index.seed,
+    };
+    channel.send(&Message::Round(RoundMessage::Begin(begin)))?;
+    match channel.receive()? {
+        Message::Accept => {}
+        Message::Round(RoundMessage::Describe(source_clock)) => {
+            index.source_clock = source_clock;
+            index.receive(channel)?;
+        }
+        _ => return Err(PassError::protocol("an unexpected response")),
+    }
+    let result = match source.run(index, channel) {
+        Err(RoundError::Broken(error)) => return Err(error),
+        result => check().and(result.map_err(PassError::from)),
+    };
+    let end = result.as_ref().map_or(RoundMessage::Suspend, |it| RoundMessage::Commit(*it));
+    channel.send(&Message::Round(end))?;
+    channel.expect(&Message::Accept)?;
+    index.token = begin.next_token;
+    result.map(drop)
+}
+
+impl Begin {
+    pub(crate) fn receive(channel: &mut Channel<'_>) -> Result<Self, PassError> {
+        match channel.receive()? {
+            Message::Round(RoundMessage::Begin(begin)) => Ok(begin),
+            _ => Err(PassError::protocol("no round")),
+        }
+    }
+
+    /// Whether the source knows the state with this token. The target then sends `Accept`.
+    pub(crate) const fn continues(&self, token: u64) -> bool {
+        token != 0 && self.token == token
+    }
+
+    /// Reads the whole copy from its disk, and sends its index.
+    pub(crate) fn describe(
+        &self,
+        mut tree: Tree,
+        source_clock: u64,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        tree.roots.retain(|root| !matches!(root.locate().and_then(|it| it.open()), Ok(None)));
+        let mut index = Index { seed: self.seed, source_clock: u64::MAX, ..Index::default() };
+        scan(&tree, &mut index, &mut Discard, None)?;
+        channel.send(&Message::Round(RoundMessage::Describe(source_clock)))?;
+        index.send(channel)
+    }
+}
+
+/// Receives the changes of a round. Returns `None` if it is suspended. The caller sends `Accept`.
+pub(crate) fn receive(
+    sink: &mut dyn Sink,
+    channel: &mut Channel<'_>,
+) -> Result<Option<Summary>, PassError> {
+    let summary = loop {
+        match channel.receive()? {
+            Message::Change(change) => sink.write(change, channel.data())?,
+            Message::Round(RoundMessage::Commit(summary)) => break Some(summary),
+            Message::Round(RoundMessage::Suspend) => break None,
+            _ => return Err(PassError::protocol("an unexpected message")),
+        }
+    };
+    sink.write(Change::EndOfPass, &[]).map(|()| summary)
+}

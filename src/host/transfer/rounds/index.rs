@@ -1,0 +1,111 @@
+//! What the source knows about the content of a copy.
+//!
+//! It takes about 110 bytes for each file, and 0.75 MiB for each GiB of content.
+
+use super::exchange::RoundMessage;
+use super::tree::DEPTH_MAX;
+use crate::host::transfer::{Channel, Message, PassError};
+
+/// The most files, and the most blocks that are not holes (1 TiB). More fail the round.
+pub(super) const FILES_MAX: u64 = 2_000_000;
+pub(super) const BLOCKS_MAX: usize = 64 << 20;
+
+/// The most block hashes in one message.
+const MESSAGE_BLOCKS_MAX: usize = 4_096;
+
+/// The stamp of a file that the next pass must read.
+pub(super) const UNSTAMPED: u64 = 0;
+
+/// The same, for a file whose hashes come from the copy's disk.
+pub(super) const DESCRIBED: u64 = 1;
+
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    pub(super) seed: u64,
+    pub(super) roots: Vec<Entry>,
+    /// The copy has the last write of every file that is older than this time on the source.
+    pub(super) source_clock: u64,
+    pub(super) clock_offset: i128,
+    /// Seeds the stamps, so that a step of the clock invalidates them.
+    pub(super) clock_steps: u64,
+    /// Names the state of the copy that the index describes. 0 if there is none.
+    pub(super) token: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    pub(super) name: Box<[u8]>,
+    pub(super) stamp: u64,
+    /// The hash of the type, size and metadata. 0 if the copy lacks the file.
+    pub(super) header: u64,
+    /// Sorted by number, without holes.
+    pub(super) blocks: Box<[Block]>,
+    /// Sorted by name.
+    pub(super) children: Box<[Self]>,
+}
+
+/// A block's number and hash, without padding.
+pub(crate) type Block = (u32, [u8; 8]);
+
+impl Index {
+    /// The index of an empty copy.
+    pub(crate) fn new() -> Result<Self, PassError> {
+        Ok(Self { seed: random()?, ..Self::default() })
+    }
+
+    pub(super) fn send(&self, channel: &mut Channel<'_>) -> Result<(), PassError> {
+        send_entries(&self.roots, channel)
+    }
+
+    pub(super) fn receive(&mut self, channel: &mut Channel<'_>) -> Result<(), PassError> {
+        self.roots = Vec::new();
+        self.roots = receive_entries(channel, 0, &mut (0, 0))?;
+        Ok(())
+    }
+}
+
+/// A number other than 0.
+pub(super) fn random() -> Result<u64, PassError> {
+    let number = getrandom::u64().map(|it| it.max(1));
+    number.map_err(|error| PassError::Failed(format!("cannot generate a random number: {error}")))
+}
+
+fn send_entries(entries: &[Entry], channel: &mut Channel<'_>) -> Result<(), PassError> {
+    for Entry { name, header, blocks, children, .. } in entries {
+        for part in blocks.chunks(MESSAGE_BLOCKS_MAX) {
+            channel.send(&Message::Round(RoundMessage::Blocks(part.to_vec())))?;
+        }
+        channel
+            .send(&Message::Round(RoundMessage::Entry { name: name.to_vec(), header: *header }))?;
+        send_entries(children, channel)?;
+    }
+    channel.send(&Message::Leave)
+}
+
+/// `totals` counts the files and the blocks.
+fn receive_entries(
+    channel: &mut Channel<'_>,
+    depth: usize,
+    totals: &mut (u64, usize),
+) -> Result<Vec<Entry>, PassError> {
+    let (mut entries, mut blocks) = (Vec::new(), Vec::new());
+    while depth <= DEPTH_MAX && totals.0 <= FILES_MAX && totals.1 <= BLOCKS_MAX {
+        match channel.receive()? {
+            Message::Round(RoundMessage::Blocks(part)) => {
+                totals.1 += part.len();
+                blocks.extend(part);
+            }
+            Message::Round(RoundMessage::Entry { name, header })
+                if name.len() < 256 && blocks.is_sorted_by(|a: &Block, b| a.0 < b.0) =>
+            {
+                totals.0 += 1;
+                let (name, blocks) = (name.into(), std::mem::take(&mut blocks).into());
+                let children = receive_entries(channel, depth + 1, totals)?.into();
+                entries.push(Entry { name, stamp: DESCRIBED, header, blocks, children });
+            }
+            Message::Leave => return Ok(entries),
+            _ => break,
+        }
+    }
+    Err(PassError::protocol("an invalid description of its copy"))
+}

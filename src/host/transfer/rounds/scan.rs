@@ -1,0 +1,367 @@
+//! One pass: compares a tree with the index, and emits the differences.
+//!
+//! **Invariant:** the index describes the copy after the emitted changes, also if the pass fails.
+
+use std::fs::File;
+use std::io;
+use std::time::Instant;
+
+use nix::errno::Errno;
+use nix::fcntl::AtFlags;
+use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
+use nix::sys::stat::{fstat, fstatat};
+use rustix::fs::{Advice, Dir, fadvise};
+
+use super::blocks::{self, Content, ZEROS};
+use super::index::{BLOCKS_MAX, Block, DESCRIBED, Entry, FILES_MAX, Index, UNSTAMPED};
+use super::stamp::{self, Status};
+use super::tree::{self, DEPTH_MAX};
+use super::{Change, RoundError, Sink, Tree, links};
+use crate::base::collections::BTreeMap;
+use crate::host::transfer::PassError;
+use crate::host::transfer::content::ChunkBuffer;
+use crate::host::transfer::metadata::{Metadata, kind_of};
+use crate::host::transfer::protocol::FileKind;
+use crate::model::standby::{Size, Summary};
+
+/// How many blocks are hashed before those that differ are sent.
+const WINDOW_BLOCKS: u32 = if cfg!(test) { 8 } else { 2_048 };
+
+/// The most threads that hash during a pause.
+const THREADS_MAX: usize = 4;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pass {
+    /// Every file still had its stamp.
+    pub(super) is_clean: bool,
+    pub(super) sent_bytes: u64,
+    size: Size,
+    has_links: bool,
+}
+
+impl Pass {
+    pub(super) const fn add_to(&self, summary: &mut Summary) {
+        (summary.size, summary.has_links) = (self.size, self.has_links);
+        summary.sent_bytes += self.sent_bytes;
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Stop {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Sink(#[from] PassError),
+    #[error(
+        "differs from its copy although it was not modified, so one of the two disks may be \
+         failing: if the original is intact, touch it; otherwise use the copy"
+    )]
+    Corrupt,
+}
+
+/// With a deadline, the writers are paused.
+pub(super) fn scan(
+    tree: &Tree,
+    index: &mut Index,
+    sink: &mut dyn Sink,
+    deadline: Option<Instant>,
+) -> Result<Pass, RoundError> {
+    let offset = stamp::clock_offset();
+    if stamp::has_stepped(offset, std::mem::replace(&mut index.clock_offset, offset)) {
+        index.clock_steps += 1;
+    }
+    let mut roots = std::mem::take(&mut index.roots);
+    let cores = deadline.and_then(|_| std::thread::available_parallelism().ok());
+    let mut scanner = Scanner {
+        index,
+        sink,
+        deadline,
+        threads: cores.map_or(1, |it| it.get().min(THREADS_MAX)),
+        is_reliable: false,
+        path: Vec::new(),
+        header: None,
+        first_paths: BTreeMap::new(),
+        blocks: 0,
+        pass: Pass { is_clean: true, ..Pass::default() },
+    };
+    let result = scanner.visit_roots(tree, &mut roots);
+    let (pass, path) = (scanner.pass, tree.display(&scanner.path));
+    index.roots = roots;
+    let reason = match result {
+        Ok(()) => None,
+        Err(Stop::Sink(error)) => return Err(error.into()),
+        Err(Stop::Read(error)) if error.kind() == io::ErrorKind::TimedOut && deadline.is_some() => {
+            Some(format!("the pause reached its limit while reading {path:?}: raise --max-pause"))
+        }
+        Err(Stop::Read(error)) => Some(PassError::file("read", &path, &error).to_string()),
+        Err(corrupt @ Stop::Corrupt) => Some(format!("{path:?} {corrupt}")),
+    };
+    sink.write(Change::EndOfPass, &[])?;
+    reason.map_or(Ok(pass), |reason| Err(RoundError::Suspended(reason)))
+}
+
+struct Scanner<'a> {
+    index: &'a Index,
+    sink: &'a mut dyn Sink,
+    deadline: Option<Instant>,
+    threads: usize,
+    /// Whether files of the current root can get a stamp.
+    is_reliable: bool,
+    path: Vec<u8>,
+    /// The current file's `Put`, unless it was sent.
+    header: Option<Change>,
+    /// Of the current root's files that have several names.
+    first_paths: BTreeMap<(u64, u64), Vec<u8>>,
+    blocks: usize,
+    pass: Pass,
+}
+
+impl Scanner<'_> {
+    fn visit_roots(&mut self, tree: &Tree, entries: &mut Vec<Entry>) -> Result<(), Stop> {
+        for root in &tree.roots {
+            self.path.clone_from(&root.key);
+            self.first_paths.clear();
+            let at = entries.iter().position(|it| *it.name == *root.key).unwrap_or_else(|| {
+                entries.push(Entry { name: root.key.as_slice().into(), ..Entry::default() });
+                entries.len() - 1
+            });
+            // A missing volume must not empty its copy.
+            let (location, missing) = (root.locate()?, || io::Error::from(Errno::ENOENT));
+            self.is_reliable = stamp::is_reliable(&location.open()?.ok_or_else(missing)?.0)?;
+            if !self.visit(&location.directory, &location.name, &mut entries[at], 0)? {
+                return Err(missing().into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false if the file does not exist.
+    fn visit(
+        &mut self,
+        directory: &File,
+        name: &[u8],
+        entry: &mut Entry,
+        depth: usize,
+    ) -> Result<bool, Stop> {
+        blocks::check(self.deadline)?;
+        if depth >= DEPTH_MAX || self.pass.size.files >= FILES_MAX || self.blocks > BLOCKS_MAX {
+            let limits = format!("{FILES_MAX} files, 1 TiB and {DEPTH_MAX} levels of directories");
+            return Err(io::Error::other(format!("a copy is limited to {limits}")).into());
+        }
+        // The clock comes first: a write after the `stat` then has a later ctime.
+        let now = stamp::now();
+        let stat = match fstatat(directory, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+            Err(Errno::ENOENT) => return Ok(false),
+            result => result.map_err(io::Error::from)?,
+        };
+        let (mut status, format) = (Status::of(&stat), stat.st_mode & S_IFMT);
+        if format != S_IFDIR && stat.st_nlink > 1 && self.visit_link(&status, entry)? {
+            return Ok(true);
+        }
+        let is_unchanged = status.stamp(now, self.index.clock_steps) == Some(entry.stamp);
+        if format == S_IFDIR || !is_unchanged {
+            let Some((file, stat)) = tree::open(directory, name, depth == 0)? else {
+                return Ok(false);
+            };
+            status = Status::of(&fstat(&file).map_err(io::Error::from)?);
+            let stamp = status.stamp(now, self.index.clock_steps);
+            if stamp != Some(entry.stamp) {
+                let kind = match kind_of(&file, &stat)? {
+                    FileKind::Regular { .. } => FileKind::Regular { size: status.size },
+                    kind => kind,
+                };
+                self.update(&file, kind, &status, stamp, entry)?;
+            }
+            self.visit_children(&file, entry, depth)?;
+        }
+        self.blocks += entry.blocks.len();
+        self.pass.size.files += 1;
+        self.pass.size.bytes += if format == S_IFREG { status.size } else { 0 };
+        Ok(true)
+    }
+
+    /// Returns false for the first name of a file.
+    fn visit_link(&mut self, status: &Status, entry: &mut Entry) -> Result<bool, Stop> {
+        let first = self.first_paths.entry(status.inode).or_insert_with(|| self.path.clone());
+        if *first == self.path {
+            return Ok(false);
+        }
+        let (kind, metadata) = links::placeholder(first);
+        self.pass.is_clean &= !self.put(kind, metadata, entry)?;
+        (entry.stamp, self.pass.has_links) = (UNSTAMPED, true);
+        self.pass.size.files += 1;
+        Ok(true)
+    }
+
+    fn visit_children(
+        &mut self,
+        directory: &File,
+        entry: &mut Entry,
+        depth: usize,
+    ) -> Result<(), Stop> {
+        let (length, mut name) = (self.path.len(), Vec::new());
+        for child in &mut entry.children {
+            child.name[..].clone_into(&mut name);
+            self.path.push(b'/');
+            self.path.extend_from_slice(&name);
+            if !self.visit(directory, &name, child, depth + 1)? {
+                self.sink.write(Change::Remove { path: self.path.clone() }, &[])?;
+                *child = Entry { name: name.as_slice().into(), ..Entry::default() };
+                (entry.stamp, self.pass.is_clean) = (UNSTAMPED, false);
+            }
+            self.path.truncate(length);
+        }
+        Ok(())
+    }
+
+    /// Reads a file that may have changed.
+    fn update(
+        &mut self,
+        file: &File,
+        kind: FileKind,
+        status: &Status,
+        stamp: Option<u64>,
+        entry: &mut Entry,
+    ) -> Result<(), Stop> {
+        // A pause has no time to write dirty pages.
+        let stamp = stamp.filter(|_| self.is_reliable && self.deadline.is_none());
+        let is_modified = self.put(kind.clone(), Metadata::read(file)?, entry)?;
+        let is_settled = self.is_reliable && status.is_older_than(self.index.source_clock);
+        let must_match = entry.stamp == DESCRIBED && is_settled && !is_modified;
+        (entry.stamp, self.pass.is_clean) = (if must_match { DESCRIBED } else { UNSTAMPED }, false);
+        if kind == FileKind::Directory {
+            self.list(file, entry)?;
+        } else if let FileKind::Regular { size: size @ 1.. } = kind {
+            let content = Content { file: tree::read(file)?, size };
+            if stamp.is_some() {
+                stamp::write_back(&content.file, true)?;
+            }
+            // The comparison is about the disk, not the page cache.
+            if is_settled && (must_match || self.index.source_clock == u64::MAX) {
+                fadvise(&content.file, 0, None, Advice::DontNeed).map_err(io::Error::from)?;
+            }
+            let mut known = std::mem::take(&mut entry.blocks).into_vec();
+            let result = self.compare(&content, &mut known, must_match);
+            // The copy's last block may have been cut off, and was not compared.
+            if result.is_err()
+                && is_modified
+                && let Some(last) = known.last_mut()
+            {
+                last.1 = [0xff; 8];
+            }
+            entry.blocks = known.into();
+            result?;
+        }
+        entry.stamp = stamp.unwrap_or(UNSTAMPED);
+        Ok(())
+    }
+
+    /// Sends a file's type, size and metadata if they differ. Returns whether they do.
+    fn put(&mut self, kind: FileKind, metadata: Metadata, entry: &mut Entry) -> Result<bool, Stop> {
+        let encoded = postcard::to_stdvec(&(&kind, &metadata)).map_err(io::Error::other)?;
+        let header = blocks::hash(self.index.seed, &encoded).max(1);
+        let count = if let FileKind::Regular { size } = kind { blocks::count(size) } else { 0 };
+        if count > u32::MAX / 2 {
+            return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
+        }
+        if entry.blocks.last().is_some_and(|it| it.0 >= count) {
+            entry.blocks = entry.blocks[..entry.blocks.partition_point(|it| it.0 < count)].into();
+        }
+        if kind != FileKind::Directory {
+            entry.children = Box::default();
+        }
+        self.header = Some(Change::Put { path: self.path.clone(), kind, metadata });
+        let differs = std::mem::replace(&mut entry.header, header) != header;
+        if differs {
+            self.send_header()?;
+        }
+        Ok(differs)
+    }
+
+    fn send_header(&mut self) -> Result<(), PassError> {
+        let Some(header) = self.header.take() else { return Ok(()) };
+        self.pass.sent_bytes += self.path.len() as u64;
+        self.sink.write(header, &[])
+    }
+
+    /// Gives the entry the directory's current names.
+    fn list(&mut self, directory: &File, entry: &mut Entry) -> Result<(), Stop> {
+        let mut is_listed = vec![false; entry.children.len()];
+        let mut added = Vec::new();
+        for item in Dir::new(tree::read(directory)?).map_err(io::Error::from)? {
+            blocks::check(self.deadline)?;
+            let item = item.map_err(io::Error::from)?;
+            let name = item.file_name().to_bytes();
+            match entry.children.binary_search_by(|it| (*it.name).cmp(name)) {
+                _ if matches!(name, b"." | b"..") => {}
+                Ok(at) => is_listed[at] = true,
+                // Visiting the names reports this limit.
+                Err(_) if added.len() as u64 > FILES_MAX => {}
+                Err(_) => added.push(Box::<[u8]>::from(name)),
+            }
+        }
+        for (child, _) in entry.children.iter().zip(&is_listed).filter(|it| !it.1) {
+            let path = [&self.path[..], &child.name].join(&b'/');
+            self.sink.write(Change::Remove { path }, &[])?;
+        }
+        let (mut children, mut is_listed) =
+            (std::mem::take(&mut entry.children).into_vec(), is_listed.into_iter());
+        children.retain(|_| is_listed.next() == Some(true));
+        if !added.is_empty() {
+            children.reserve_exact(added.len());
+            children.extend(added.into_iter().map(|name| Entry { name, ..Entry::default() }));
+            children.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+            // A name that is removed and created again may be listed twice.
+            children.dedup_by(|a, b| a.name == b.name);
+        }
+        entry.children = children.into();
+        Ok(())
+    }
+
+    /// Sends the blocks that differ from `known`, and updates it.
+    fn compare(
+        &mut self,
+        content: &Content,
+        known: &mut Vec<Block>,
+        must_match: bool,
+    ) -> Result<(), Stop> {
+        let (count, seed) = (blocks::count(content.size), self.index.seed);
+        let (mut start, mut at, mut buffer) = (0, 0, ChunkBuffer::default());
+        while start < count {
+            start = content.next_data(start)?.min(known.get(at).map_or(count, |it| it.0));
+            let end = count.min(start + WINDOW_BLOCKS);
+            for (number, hash) in
+                (start..).zip(content.hashes(start..end, seed, self.threads, self.deadline)?)
+            {
+                let old =
+                    known.get(at).filter(|it| it.0 == number).map(|it| u64::from_le_bytes(it.1));
+                if old.unwrap_or(ZEROS) == hash {
+                    at += usize::from(old.is_some());
+                    continue;
+                }
+                // A write may have begun since the file's status was read.
+                if must_match
+                    && Status::of(&fstat(&content.file).map_err(io::Error::from)?)
+                        .is_older_than(self.index.source_clock)
+                {
+                    return Err(Stop::Corrupt);
+                }
+                blocks::check(self.deadline)?;
+                let block = content.read(&mut buffer, number, 1)?;
+                let hash = blocks::hash(seed, block);
+                self.send_header()?;
+                let new = (hash != ZEROS).then_some((number, hash.to_le_bytes()));
+                if new.is_some() {
+                    self.pass.sent_bytes += block.len() as u64;
+                    self.sink.write(Change::Block(number), block)?;
+                } else {
+                    self.sink.write(Change::Zeros { start: number, end: number + 1 }, &[])?;
+                }
+                known.splice(at..at + usize::from(old.is_some()), new);
+                at += usize::from(new.is_some());
+            }
+            start = end;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,306 @@
+//! Runs rounds to a standby copy, and compares its restore points with what the source had.
+
+use std::cell::{Cell, RefCell};
+use std::fs::{self, File};
+use std::net::Shutdown;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::mutate::{mutate, random_bytes};
+use super::snapshot::without_holes;
+use super::{CANARY, Trees, Wire};
+use crate::base::collections::BTreeMap;
+use crate::base::id::NodeId;
+use crate::base::rng::Rng;
+use crate::base::time::{Span, Wall};
+use crate::host::os::tree::remove_tree;
+use crate::host::transfer::metadata::Metadata;
+use crate::host::transfer::protocol::FileKind;
+use crate::host::transfer::replica::{Members, Memory, Replica};
+use crate::host::transfer::rounds::{
+    self, Applier, Change, Index, Sink, Source, Tree, WhilePaused, exchange, links,
+};
+use crate::host::transfer::{Channel, PassError, Space};
+use crate::model::restore_point::Reason;
+use crate::model::standby::Round;
+
+const NAME: &str = "data";
+
+struct Pair {
+    trees: Trees,
+    index: Index,
+    memory: Memory,
+    seconds: u64,
+    cut_after: usize,
+    reserve: u64,
+    pause_max: Duration,
+    sent: usize,
+}
+
+impl Pair {
+    /// The source is on a disk, because files on a tmpfs get no stamps.
+    fn new(name: &str) -> Self {
+        let mut trees = Trees::new(name);
+        trees.source =
+            std::env::current_exe().unwrap().with_file_name(trees.base.file_name().unwrap());
+        fs::create_dir(&trees.source).unwrap();
+        let (index, memory) = (Index::new().unwrap(), Memory::default());
+        Self {
+            trees,
+            index,
+            memory,
+            seconds: 0,
+            cut_after: usize::MAX,
+            reserve: 0,
+            pause_max: Duration::from_secs(60),
+            sent: 0,
+        }
+    }
+
+    fn replica(&self) -> Replica {
+        Replica::open(self.trees.target.clone()).unwrap()
+    }
+
+    fn round_with(&mut self, while_paused: WhilePaused<'_>) -> Result<(), PassError> {
+        self.seconds += 20;
+        let round = Round {
+            holder: NodeId::new(1),
+            started: Wall(self.seconds * 1_000_000),
+            reason: Reason::Interval,
+            max_pause: Span::ZERO,
+            history_bytes: u64::MAX,
+        };
+        let (tree, mut replica) =
+            (Tree::default().with(NAME, self.trees.source.clone()), self.replica());
+        let source = Source {
+            tree: &tree,
+            while_paused,
+            pause_max: self.pause_max,
+            spool_dir: &self.trees.base,
+        };
+        let (sending, receiving) = UnixStream::pair().unwrap();
+        let (memory, reserve) = (&mut self.memory, self.reserve);
+        std::thread::scope(|scope| {
+            let receiver = scope.spawn(move || {
+                let members = Members::from([(NAME.to_owned(), <_>::default())]);
+                replica.receive(
+                    (1, &round),
+                    members,
+                    memory,
+                    reserve,
+                    &mut Channel::new(&mut &receiving, &mut &receiving),
+                )
+            });
+            let mut wire = Wire {
+                socket: &sending,
+                bytes: Vec::new(),
+                cut_after: self.cut_after,
+                on_write: &mut || {},
+            };
+            let sent = exchange::send(
+                source,
+                &mut self.index,
+                &mut Channel::new(&mut &sending, &mut wire),
+                &|| Ok(()),
+            );
+            self.sent = wire.bytes.len();
+            sending.shutdown(Shutdown::Both).unwrap();
+            receiver.join().unwrap().and(sent)
+        })
+    }
+
+    /// Returns whether the round paused the writers.
+    fn round(&mut self) -> Result<bool, PassError> {
+        settle();
+        let has_paused = Cell::new(false);
+        self.round_with(&|work| {
+            has_paused.set(true);
+            work();
+            Ok(())
+        })?;
+        Ok(has_paused.get())
+    }
+
+    /// Applies the history twice, as after a crash.
+    fn restored(&self, number: u64) -> Vec<(PathBuf, String)> {
+        let (replica, path) = (self.replica(), self.trees.base.join("restored"));
+        let tree = Tree::default().with(NAME, path.clone());
+        remove_tree(&path).unwrap();
+        rounds::copy(&replica.tree(&[NAME.to_owned()]), &mut Applier::for_replay(&tree)).unwrap();
+        for _ in 0..1 + number % 2 {
+            replica
+                .rewind(replica.point(number).unwrap(), &mut Applier::for_replay(&tree))
+                .unwrap();
+        }
+        links::join(&tree).unwrap();
+        without_holes(&path)
+    }
+
+    fn copied(&self, name: &str) -> PathBuf {
+        self.replica().member_dir(NAME).join("_data").join(name)
+    }
+}
+
+impl Drop for Pair {
+    fn drop(&mut self) {
+        remove_tree(&self.trees.source).unwrap();
+    }
+}
+
+/// Waits until the files are old enough for stamps.
+fn settle() {
+    std::thread::sleep(Duration::from_millis(40));
+}
+
+#[test]
+fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
+    let (mut failed, mut merged) = (0, 0);
+    for seed in 0..std::env::var("SEEDS").map_or(6, |it| it.parse().unwrap()) {
+        let (mut pair, rng) = (Pair::new("rounds"), RefCell::new(Rng::from_entropy([seed; 32])));
+        let (source, outside) = (pair.trees.source.clone(), pair.trees.outside.clone());
+        let change = |count| mutate(&source, &outside, &mut rng.borrow_mut(), count);
+        let (draw, mut expected) = (|limit| rng.borrow_mut().below(limit), BTreeMap::new());
+        change(30);
+        for _ in 0..20 {
+            change(8);
+            (pair.cut_after, pair.reserve, pair.pause_max) =
+                (usize::MAX, 0, Duration::from_secs(60));
+            match draw(10) {
+                0 | 1 => pair.cut_after = usize::try_from(draw(20_000)).unwrap(),
+                2 => pair.reserve = u64::MAX,
+                3 => pair.pause_max = Duration::from_micros(draw(5_000)),
+                4 | 5 => settle(),
+                _ => {}
+            }
+            let instant = RefCell::new(without_holes(&source));
+            let result = pair.round_with(&|work| {
+                change(4);
+                instant.replace(without_holes(&source));
+                work();
+                change(2);
+                Ok(())
+            });
+            if let Err(error) = result {
+                let causes = ["connection was lost", "disk space", "pause reached"];
+                assert!(
+                    causes.iter().any(|it| error.to_string().contains(it)),
+                    "seed {seed}: {error}"
+                );
+                failed += 1;
+            } else {
+                expected.insert(pair.replica().state.points.last().unwrap().number, instant.take());
+            }
+        }
+        let replica = pair.replica();
+        replica.require_complete().unwrap();
+        for number in replica.state.points.iter().map(|it| it.number) {
+            let (found, expected) = (pair.restored(number), &expected[&number]);
+            let difference = found.iter().zip(expected).find(|(a, b)| a != b);
+            assert!(found == *expected, "seed {seed}, point {number}: {difference:?}");
+        }
+        merged += expected.len() - replica.state.points.len();
+        assert_eq!(fs::read(outside.join("a")).unwrap(), CANARY);
+    }
+    assert!(failed > 0 && merged > 0, "{failed} rounds failed, and {merged} points were merged");
+}
+
+#[test]
+fn only_changed_blocks_are_sent_and_an_idle_round_neither_pauses_nor_writes() {
+    let mut pair = Pair::new("rounds-idle");
+    let path = pair.trees.source.join("db");
+    fs::write(&path, random_bytes(&mut Rng::from_entropy([1; 32]), 1 << 20)).unwrap();
+    pair.cut_after = 500_000;
+    pair.round().unwrap_err();
+    assert!(pair.replica().require_complete().is_err(), "the first copy is unfinished");
+    pair.cut_after = usize::MAX;
+    pair.round().unwrap();
+    assert!(pair.sent < 600_000, "the first copy resumes: {}", pair.sent);
+    File::options().write(true).open(path).unwrap().write_all_at(b"new", 70_000).unwrap();
+    pair.round().unwrap();
+    assert!((16_384..17_000).contains(&pair.sent), "{}", pair.sent);
+    let before = without_holes(&pair.trees.target);
+    assert!(!pair.round().unwrap());
+    assert_eq!(without_holes(&pair.trees.target), before);
+}
+
+#[test]
+fn every_store_through_a_shared_mapping_is_copied() {
+    use nix::libc::{MAP_FAILED, MAP_SHARED, PROT_WRITE, mmap};
+    let mut pair = Pair::new("rounds-mapping");
+    let file = File::create_new(pair.trees.source.join("db")).unwrap();
+    file.set_len(1).unwrap();
+    // SAFETY: the kernel chooses an unused address.
+    let page =
+        unsafe { mmap(std::ptr::null_mut(), 1, PROT_WRITE, MAP_SHARED, file.as_raw_fd(), 0) };
+    assert_ne!(page, MAP_FAILED);
+    for value in 1..4 {
+        // SAFETY: the mapping is writable, and has one byte.
+        unsafe { page.cast::<u8>().write_volatile(value) };
+        pair.round().unwrap();
+        assert_eq!(fs::read(pair.copied("db")).unwrap(), [value]);
+    }
+}
+
+#[test]
+fn a_difference_in_an_unmodified_file_overwrites_nothing_until_the_file_is_touched() {
+    let mut pair = Pair::new("rounds-corrupt");
+    fs::write(pair.trees.source.join("db"), "one").unwrap();
+    pair.round().unwrap();
+    // No program can change a file without its ctime, so the test changes the copy.
+    let copy = File::options().write(true).open(pair.copied("db")).unwrap();
+    let modified = copy.metadata().unwrap().modified().unwrap();
+    copy.write_all_at(b"two", 0).and_then(|()| copy.set_modified(modified)).unwrap();
+    (pair.index, pair.memory) = (Index::new().unwrap(), Memory::default());
+    for _ in 0..2 {
+        let error = pair.round().unwrap_err().to_string();
+        assert!(error.starts_with("\"data/db\" differs from its copy"), "{error}");
+        assert_eq!(fs::read(pair.copied("db")).unwrap(), b"two");
+    }
+    File::open(pair.trees.source.join("db")).unwrap().set_modified(modified).unwrap();
+    pair.round().unwrap();
+    assert_eq!(fs::read(pair.copied("db")).unwrap(), b"one");
+}
+
+#[test]
+fn a_damaged_log_or_copy_is_refused_and_the_next_comparison_repairs_the_copy() {
+    let mut pair = Pair::new("rounds-damage");
+    for text in ["one", "two"] {
+        fs::write(pair.trees.source.join("db"), text).unwrap();
+        pair.round().unwrap();
+    }
+    let (replica, log) = (pair.replica(), pair.trees.target.join("undo/1/0"));
+    let at = fs::read(&log).unwrap().windows(3).position(|it| it == b"one").unwrap();
+    File::options().write(true).open(log).unwrap().write_all_at(b"x", at as u64).unwrap();
+    let rewound =
+        replica.rewind(replica.point(1).unwrap(), &mut Applier::for_replay(&Tree::default()));
+    assert!(rewound.unwrap_err().to_string().contains("is missing or damaged"));
+    fs::remove_file(pair.copied("db")).unwrap();
+    assert!(replica.require_complete().unwrap_err().to_string().contains("is damaged"));
+    pair.memory = Memory::default();
+    pair.round().unwrap();
+    assert_eq!(pair.replica().require_complete().unwrap().number, 1, "the history is dropped");
+}
+
+#[test]
+fn a_sender_cannot_write_outside_the_copy() {
+    let trees = Trees::new("rounds-escape");
+    std::os::unix::fs::symlink(&trees.outside, trees.target.join("link")).unwrap();
+    let (tree, disk) =
+        (Tree::default().with(NAME, trees.target.clone()), File::open(&trees.base).unwrap());
+    let link = || FileKind::Symlink { target: b"/".to_vec() };
+    for rest in ["/../outside/a", "/link/a", "//a", "x", ""] {
+        let change = Change::Put {
+            path: (Tree::key(NAME) + rest).into(),
+            kind: link(),
+            metadata: Metadata::default(),
+        };
+        assert!(
+            Applier::new(&tree, Space::unsized_copy(&disk, 0)).write(change, &[]).is_err(),
+            "{rest}"
+        );
+    }
+    assert_eq!(fs::read(trees.outside.join("a")).unwrap(), CANARY);
+}

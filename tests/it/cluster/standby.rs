@@ -1,0 +1,159 @@
+//! A service continues on its standby copy, and returns to its restore points.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use serde_json::Value;
+
+use super::volume_moves::{assert_fails, file, run, wait_for_writer, writer_on_a_worker};
+use super::{Cluster, task_nodes};
+use crate::crash_recovery::power_cut;
+use crate::node::{Node, run_checked};
+
+fn standby(manager: &Node) -> Value {
+    manager.api("/skep/standbys")[0].clone()
+}
+
+/// Waits for the end of a round that begins after this call.
+fn wait_for_round(manager: &Node) {
+    let number = || standby(manager)["LastRound"]["Number"].as_u64().unwrap_or(0);
+    let before = number();
+    manager.wait("two rounds", || (number() >= before + 2).then_some(()));
+}
+
+fn add(cluster: &Cluster, options: &str) {
+    run(&cluster.nodes[0], &format!("volume standby add --node {} {options} data", cluster.id(2)));
+}
+
+fn read(node: &Node, volume: &str, name: &str) -> String {
+    fs::read_to_string(file(node, volume, name)).unwrap_or_default()
+}
+
+#[test]
+fn a_promotion_loses_only_the_last_writes_and_the_old_node_keeps_them() {
+    let mut cluster = writer_on_a_worker();
+    let [first, second] = [1, 2].map(|n| cluster.id(n));
+    let manager = &cluster.nodes[0];
+    assert_fails(manager, "volume standby add dat", "no service has claimed it");
+    assert_fails(manager, "volume standby add --interval 1ms data", "between 1s and 168h");
+    assert_fails(manager, "volume promote -f data", "has no standby");
+    fs::write(file(&cluster.nodes[1], "wal", "row"), "copied").unwrap();
+    add(&cluster, "--interval 1h");
+    assert_eq!(
+        run(manager, "volume standby ls --format {{.Volumes}}:{{.State}}").out,
+        "data,wal:Current\n"
+    );
+    assert_fails(manager, &format!("volume move data {second}"), "is its standby");
+    fs::write(file(&cluster.nodes[1], "wal", "row"), "newer").unwrap();
+
+    power_cut(&mut cluster.nodes[1]);
+    cluster.wait_state(0, 1, "down");
+    let manager = &cluster.nodes[0];
+    assert_fails(manager, "volume release -f data", "skep volume promote data");
+    let asked = manager.skep_with_input(&["volume", "promote", "wal"], b"n\n");
+    assert!(
+        asked.code == 1 && asked.out.contains("s old.\nWARNING! Newer writes will be lost"),
+        "{asked:?}"
+    );
+    run(manager, "volume promote -f wal");
+    manager.wait("the task starts", || {
+        (read(&cluster.nodes[2], "data", "log") == "start\nstart\n").then_some(())
+    });
+    assert_eq!(read(&cluster.nodes[2], "wal", "row"), "copied");
+    assert_fails(manager, "volume promote -f data", "is not complete");
+
+    // The old node boots without a network, and must not resume its task.
+    cluster.nodes[1].start_daemon();
+    let old = &cluster.nodes[1];
+    old.wait("the task waits", || {
+        old.skep(&["node", "ps", "--no-trunc"]).out.contains("may have taken over").then_some(())
+    });
+    cluster.reattach_interface(1);
+    let manager = &cluster.nodes[0];
+    run_checked(manager.command("ip").args(["neigh", "flush", "all"]));
+    manager.wait("the old node is the standby", || {
+        (standby(manager)["State"] == "current").then_some(())
+    });
+    assert_eq!(
+        (standby(manager)["NodeID"].as_str(), task_nodes(manager, "db")),
+        (Some(&*first), vec![second])
+    );
+    assert_eq!([read(old, "data", "log"), read(old, "wal", "row")], ["start\n", "newer"]);
+
+    // The way back loses nothing.
+    assert_eq!(manager.skep_with_input(&["volume", "promote", "data"], b"y\n").code, 0);
+    manager.wait("the task starts", || {
+        (read(old, "data", "log") == "start\nstart\nstop\nstart\n").then_some(())
+    });
+    let aside = old.ok(&["volume", "ls", "-q", "--filter", "name=wal.replaced"]);
+    assert_eq!([read(old, "wal", "row"), read(old, &aside, "row")], ["copied", "newer"]);
+    run(manager, "volume standby rm -f data");
+    assert_eq!(
+        fs::read_dir(cluster.nodes[2].data_root().join("volumes/_standby")).unwrap().count(),
+        0
+    );
+}
+
+#[test]
+fn a_failover_stops_the_writer_that_is_cut_off_first() {
+    let cluster = writer_on_a_worker();
+    let [manager, old, new] = &cluster.nodes[..] else { panic!("three nodes") };
+    add(&cluster, "--interval 1s --failover-after 10s");
+    wait_for_writer(&cluster, 1, 2);
+    wait_for_round(manager);
+    cluster.set_link(1, "down");
+    manager.wait("the failover", || {
+        read(new, "data", "log").ends_with("start\nstart\n").then_some(())
+    });
+    assert_eq!(old.ok(&["ps", "-q"]), "");
+}
+
+#[test]
+fn a_read_only_disk_fails_over() {
+    let cluster = writer_on_a_worker();
+    let manager = &cluster.nodes[0];
+    add(&cluster, "--interval 1s --failover-after 10s");
+    wait_for_writer(&cluster, 1, 2);
+    let path = file(&cluster.nodes[1], "wal", "");
+    run_checked(manager.command("mount").args(["-o", "bind,ro"]).args([&path, &path]));
+    let failover =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| wait_for_writer(&cluster, 2, 3)));
+    run_checked(manager.command("umount").arg("-l").arg(&path));
+    failover.unwrap();
+}
+
+#[test]
+fn an_image_update_gets_a_restore_point_and_a_restore_can_be_undone() {
+    let cluster = writer_on_a_worker();
+    let [manager, holder, other] = &cluster.nodes[..] else { panic!("three nodes") };
+    let point = |reason: &str| {
+        let history = run(manager, "volume history --format {{.Time}}={{.Reason}} wal").out;
+        history.lines().find_map(|it| Some(it.strip_suffix(reason)?.to_owned())).expect(&history)
+    };
+    add(&cluster, "--interval 1h --max-pause 20s");
+    let [row, link] = ["row", "twin"].map(|name| file(holder, "wal", name));
+    fs::write(&row, "old schema").unwrap();
+    fs::hard_link(&row, &link).unwrap();
+    cluster.nodes.iter().for_each(|node| drop(run(node, "image tag busybox busybox:2")));
+    run(manager, "service update -d --no-resolve-image --image busybox:2 db");
+    wait_for_writer(&cluster, 1, 2);
+    fs::write(&row, "migrated").unwrap();
+
+    let before_update = point("=before an image update");
+    assert_fails(manager, "volume restore -f --at 5h wal", "the oldest restore point is of");
+    run(manager, &format!("volume restore -f --at {before_update} wal"));
+    assert_eq!(
+        (&*read(holder, "wal", "twin"), link.metadata().unwrap().nlink()),
+        ("old schema", 2)
+    );
+    manager.wait("both volumes are restored", || {
+        (read(holder, "data", "log") == "start\nstart\n").then_some(())
+    });
+    run(manager, &format!("volume restore -f --at {} wal", point("=before a restore")));
+    assert_eq!(read(holder, "wal", "twin"), "migrated");
+    wait_for_writer(&cluster, 1, 3);
+
+    run(manager, &format!("volume restore --at {before_update} --into rescued wal"));
+    assert_eq!(read(other, "rescued", "twin"), "old schema");
+    assert_fails(other, "volume restore --node self --into rescued wal", "volume rescued exists");
+}
