@@ -22,7 +22,8 @@ use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
 /// How often a running export renews its pause.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `GET`: pauses the volume's writers unless `noPause` is set.
+/// `GET`: exports a temporary copy if the volume has writers. With `noCopy`, or if that fails, it
+/// pauses them until the end. With `noPause`, it does neither.
 pub(super) fn export(
     api: &Arc<Api>,
     name: &str,
@@ -31,8 +32,10 @@ pub(super) fn export(
     let (bytes, export) = api.engine.volume_data()?.open(name)?;
     let headers = vec![(EXPORT_SIZE_HEADER, bytes.to_string())];
     let (api, name, pauses) = (Arc::clone(api), name.to_owned(), !request.query.flag("noPause"));
+    let copies = pauses && !request.query.flag("noCopy");
     let write = Box::new(move |out: &mut StreamWriter| {
-        let Err(error) = write_export(api.engine.as_ref(), &name, export, pauses, out) else {
+        let Err(error) = write_export(api.engine.as_ref(), &name, export, pauses, copies, out)
+        else {
             return Ok(());
         };
         log::warn!("the export of volume {name} failed: {}", error.message);
@@ -46,11 +49,23 @@ fn write_export<'a>(
     engine: &'a dyn Engine,
     name: &str,
     mut export: Export<'a>,
-    pauses: bool,
+    mut pauses: bool,
+    copies: bool,
     out: &mut StreamWriter,
 ) -> Result<(), ApiError> {
     let io_error = |error: io::Error| ApiError::new(500, error.to_string());
     let (data, containers) = (engine.volume_data()?, container::list_local(engine));
+    if copies && data.has_writers(name)? {
+        let mut notify = |text: &str| {
+            write_frame(out, StdStream::Stderr, &text.as_bytes()[..text.floor_char_boundary(4_096)])
+                .map_err(io_error)
+        };
+        notify("Making a temporary copy, so that the tasks pause only briefly")?;
+        match data.take_snapshot(name, &mut export) {
+            Ok(()) => pauses = false,
+            Err(reason) => notify(&format!("Cannot make that copy: {reason}"))?,
+        }
+    }
     let paused = pauses.then(|| data.pause_writers(name, &mut export));
     let paused = paused.transpose().map_err(|cause| {
         ApiError::new(500, format!("{cause}; --no-pause exports without pausing the writers"))

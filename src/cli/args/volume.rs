@@ -49,10 +49,13 @@ pub struct Create {
     pub name: Option<String>,
 }
 
-/// Write a volume of any node to a tar archive, pausing the tasks that write to it
+/// Write a volume of any node to a tar archive, briefly pausing the tasks that write to it
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "export", note = "VOLUME")]
 pub struct Export {
+    /// pause the tasks for the whole export instead of making a temporary copy
+    #[argh(switch)]
+    pub no_copy: bool,
     /// keep the tasks running, although the archive may then be inconsistent
     #[argh(switch)]
     pub no_pause: bool,

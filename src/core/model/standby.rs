@@ -179,6 +179,8 @@ pub struct Summary {
     pub size: Size,
     /// A file has several names.
     pub has_links: bool,
+    /// The last pass found no change, so the round needed no pause.
+    pub was_quiet: bool,
 }
 
 /// The number of names in a tree, and the length of its regular files.

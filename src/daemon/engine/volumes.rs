@@ -1,6 +1,7 @@
 //! Lists, creates, removes, exports and imports this node's volumes.
 
 use crate::base::collections::BTreeSet;
+use crate::host::runtime::volume::snapshot::Snapshot;
 use crate::logic::node::COMMAND_TIMEOUT_SECS;
 use crate::model::restore_point::Point;
 use std::fs::File;
@@ -148,7 +149,17 @@ impl<'a> VolumeData<'a> {
     /// Opens a volume for an export, and estimates the size of the archive.
     pub(crate) fn open(self, name: &str) -> Result<(u64, Export<'static>), HostError> {
         let content = self.0.volumes().open_content(name)?;
-        Ok((Backup::estimate(&content.path), Export { content, pause: None }))
+        Ok((Backup::estimate(&content.path), Export { content, pause: None, snapshot: None }))
+    }
+
+    pub(crate) fn has_writers(self, name: &str) -> Result<bool, HostError> {
+        Ok(!self.0.running_writers(&[name.to_owned()])?.is_empty())
+    }
+
+    /// Lets `export` read a temporary copy of the volume.
+    pub(crate) fn take_snapshot(self, name: &str, export: &mut Export<'a>) -> Result<(), String> {
+        export.snapshot = Some(self.0.snapshot(name).map_err(|error| error.to_string())?);
+        Ok(())
     }
 
     /// Pauses the volume's writers until `export` is dropped, and returns their tasks.
@@ -165,11 +176,12 @@ impl<'a> VolumeData<'a> {
 pub(crate) struct Export<'a> {
     content: VolumeContent,
     pause: Option<Pause<'a>>,
+    snapshot: Option<Snapshot>,
 }
 
 impl Export<'_> {
     pub(crate) fn directory(&self) -> io::Result<File> {
-        self.content.directory.try_clone()
+        self.snapshot.as_ref().map_or_else(|| self.content.directory.try_clone(), Snapshot::open)
     }
 
     /// Renews the pause. Fails if the archive would be inconsistent.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::host::Host;
 use crate::daemon::rpc::RpcClient;
-use crate::host::transfer::{FrameReader, Message, Operation, PassError, write_frame};
+use crate::host::transfer::{FrameReader, Message, Operation, PassError, WITH_ROUNDS, write_frame};
 use crate::logic::volume_moves::io::Failure;
 use crate::model::event::{Event, Kind, Scope};
 
@@ -29,7 +29,7 @@ impl Links {
     ) -> Result<(), Failure> {
         let lost = |_error| Failure::Disconnected(node);
         let run = |socket: UnixStream| {
-            write_frame(&mut &socket, &request, &[]).map_err(lost)?;
+            write_frame(&mut &socket, &request, WITH_ROUNDS).map_err(lost)?;
             work(&socket)
         };
         if node != self.node {

@@ -97,6 +97,9 @@ fn forward(
             Message::Offer(it) => progress.total.store(it.usage.content_bytes, Ordering::Relaxed),
             Message::Progress(done) => progress.done.store(*done, Ordering::Relaxed),
             Message::Round(RoundMessage::Commit(it)) => *progress.summary.lock() = *it,
+            Message::Change(_) => {
+                _ = progress.done.fetch_add(reader.data().len() as u64, Ordering::Relaxed)
+            }
             _ => {}
         }
         let is_done = message == Message::Done;

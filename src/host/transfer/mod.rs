@@ -1,5 +1,8 @@
 //! Makes a directory tree on one node identical to a tree on another, over a byte stream.
 //!
+//! `rounds` does that for standbys and most moves, and `replica` keeps a standby's copy. The rest of
+//! this page describes the stateless pass of `send` and `receive`, which every release knows.
+//!
 //! The sender walks its tree in name order and sends each entry's metadata. It splits file content
 //! into holes and chunks, and sends one hash per chunk. The receiver hashes the same range of its
 //! own file. If the hashes differ, it responds with the hashes of the chunk's blocks, and the sender
@@ -31,7 +34,7 @@ mod walk;
 use std::io;
 
 pub(crate) use self::protocol::{
-    Channel, FrameReader, Message, Offer, Operation, Request, write_frame,
+    Channel, FrameReader, Message, Offer, Operation, Request, WITH_ROUNDS, write_frame,
 };
 pub(crate) use self::receive::receive;
 pub(crate) use self::send::send;

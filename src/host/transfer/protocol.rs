@@ -43,6 +43,10 @@ const FLUSH_WORK_BYTES: u64 = 256 << 10;
 /// The work of opening a file, in bytes of content.
 const FILE_WORK_BYTES: u64 = 8 << 10;
 
+/// Follows `Request`, `Offer` and `Accept` if their senders, and those before, agree to use rounds.
+/// An older release ignores it.
+pub(crate) const WITH_ROUNDS: &[u8] = &[1];
+
 /// What a manager asks of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Request {
@@ -202,7 +206,7 @@ impl<'a> Channel<'a> {
         self.send_data(message, &[])
     }
 
-    pub(super) fn send_data(&mut self, message: &Message, data: &[u8]) -> Result<(), PassError> {
+    pub(crate) fn send_data(&mut self, message: &Message, data: &[u8]) -> Result<(), PassError> {
         write_frame(&mut self.output, message, data).map_err(PassError::Connection)
     }
 

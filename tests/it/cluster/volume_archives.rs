@@ -242,7 +242,10 @@ fn an_imported_root_without_an_entry_takes_after_the_image() {
 /// Starts an export that blocks, because only the start of its output is read.
 fn stalled_export(node: &Node) -> (Child, Vec<u8>) {
     let mut command = node.command(SKEP);
-    command.args(["volume", "export", "data"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["volume", "export", "--no-copy", "data"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let (mut child, mut start) = (command.spawn().unwrap(), vec![0; 512]);
     child.stdout.as_mut().unwrap().read_exact(&mut start).unwrap();
     (child, start)
@@ -377,4 +380,22 @@ fn the_watchdog_thaws_after_its_timeout() {
     drop(open_input);
     assert_eq!(fs::read_to_string(&file).unwrap(), "THAWED");
     fs::remove_file(file).unwrap();
+}
+
+#[test]
+fn a_slow_export_shows_one_instant_while_its_writer_runs() {
+    let node = Node::swarm();
+    node.load_busybox("box");
+    ok(
+        &node,
+        r#"skep volume create data; cd data/volumes/data/_data; head -c 9M /dev/urandom >m; touch a z
+         skep service create -d --no-resolve-image --name db --stop-signal KILL \
+           --mount src=data,dst=/d box sh -c 'while usleep 2000; do echo >>/d/a; echo >>/d/z; done'"#,
+    );
+    node.wait_running("db", 1);
+    let script = r#"mkdir out; skep volume export data | {
+           dd bs=512 count=1 status=none; skep exec "$(skep ps -q)" sleep 0.2 </dev/null; cat
+         } | tar -xC out; echo $(($(wc -c <out/a) - $(wc -c <out/z))) $(ls -A data/volumes)"#;
+    let output = ok(&node, script);
+    assert!(["0 data\n", "1 data\n"].contains(&&*output.out), "{output:?}");
 }

@@ -34,7 +34,12 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
     let file = path.map(AtomicFile::create).transpose()?;
     // `Stdout` would search the archive for line ends.
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?);
-    let request = format!("/skep/volumes/{}/archive?noPause={}", encode(name), args.no_pause);
+    let request = format!(
+        "/skep/volumes/{}/archive?noPause={}&noCopy={}",
+        encode(name),
+        args.no_pause,
+        args.no_copy
+    );
     let response = target.client.stream("GET", &request, Payload::None);
     let response = response.map_err(|error| target.explain(error))?;
     let size = response.headers.get(EXPORT_SIZE_HEADER);

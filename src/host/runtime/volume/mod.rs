@@ -17,6 +17,7 @@ mod index;
 mod mounter;
 mod options;
 pub(super) mod size;
+pub(crate) mod snapshot;
 mod standby;
 mod transfer;
 

@@ -49,7 +49,7 @@ pub(crate) fn send(
     index: &mut Index,
     channel: &mut Channel<'_>,
     check: &dyn Fn() -> Result<(), PassError>,
-) -> Result<(), PassError> {
+) -> Result<Summary, PassError> {
     let begin = Begin {
         token: std::mem::take(&mut index.token),
         next_token: index::random()?,
@@ -60,7 +60,8 @@ pub(crate) fn send(
         Message::Accept => {}
         Message::Round(RoundMessage::Describe(source_clock)) => {
             index.source_clock = source_clock;
-            index.receive(channel)?;
+            let bytes = index.receive(channel)?;
+            channel.send(&Message::Progress(bytes))?;
         }
         _ => return Err(PassError::protocol("an unexpected response")),
     }
@@ -72,7 +73,7 @@ pub(crate) fn send(
     channel.send(&Message::Round(end))?;
     channel.expect(&Message::Accept)?;
     index.token = begin.next_token;
-    result.map(drop)
+    result
 }
 
 impl Begin {
@@ -110,6 +111,7 @@ pub(crate) fn receive(
 ) -> Result<Option<Summary>, PassError> {
     let summary = loop {
         match channel.receive()? {
+            Message::Progress(_) => {}
             Message::Change(change) => sink.write(change, channel.data())?,
             Message::Round(RoundMessage::Commit(summary)) => break Some(summary),
             Message::Round(RoundMessage::Suspend) => break None,

@@ -57,10 +57,12 @@ impl Index {
         send_entries(&self.roots, channel)
     }
 
-    pub(super) fn receive(&mut self, channel: &mut Channel<'_>) -> Result<(), PassError> {
+    /// Returns an estimate of the bytes that the copy has.
+    pub(super) fn receive(&mut self, channel: &mut Channel<'_>) -> Result<u64, PassError> {
+        let mut totals = (0, 0);
         self.roots = Vec::new();
-        self.roots = receive_entries(channel, 0, &mut (0, 0))?;
-        Ok(())
+        self.roots = receive_entries(channel, 0, &mut totals)?;
+        Ok((totals.1 as u64).saturating_sub(totals.0) * super::blocks::offset(1))
     }
 }
 

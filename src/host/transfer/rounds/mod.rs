@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 pub(crate) use self::apply::Applier;
 pub(crate) use self::change::{Change, Sink};
 pub(crate) use self::index::Index;
-use self::scan::{Pass, scan};
+use self::scan::scan;
 use self::spool::Spool;
 pub(crate) use self::tree::Tree;
 use super::PassError;
@@ -89,7 +89,7 @@ impl Source<'_> {
             pass.add_to(&mut summary);
             // No file has changed between the previous pass and the start of this one.
             if pass.is_clean {
-                return Ok(summary);
+                return Ok(Summary { was_quiet: true, ..summary });
             }
             if pass.sent_bytes >= std::mem::replace(&mut previous, pass.sent_bytes) / 2 {
                 break;
@@ -97,15 +97,15 @@ impl Source<'_> {
         }
         summary.captured_after = elapsed(start);
         let (start, mut spool) = (Instant::now(), Spool::new(self.spool_dir));
-        let mut pass = Ok(Pass::default());
+        let mut pass = Ok(None);
         let paused = (self.while_paused)(&mut || {
-            pass = scan(self.tree, index, &mut spool, Some(start + self.pause_max));
+            pass = scan(self.tree, index, &mut spool, Some(start + self.pause_max)).map(Some);
         });
         summary.pause = elapsed(start);
         if !matches!(pass, Err(RoundError::Broken(_))) {
             spool.drain(sink)?;
         }
-        pass?.add_to(&mut summary);
+        pass?.inspect(|it| it.add_to(&mut summary));
         paused.map(|()| summary).map_err(RoundError::Suspended)
     }
 }

@@ -18,12 +18,17 @@ use crate::model::volume_copy::Stamp;
 /// The most components of a path. A deeper tree fails the round.
 pub(super) const DEPTH_MAX: usize = 200;
 
-#[derive(Debug, Default)]
+/// The most files and bytes for which a move or an export keeps an index, and their longest path.
+const SUITABLE_FILES_MAX: u32 = 500_000;
+const SUITABLE_BYTES_MAX: u64 = 100 << 30;
+const SUITABLE_PATH_BYTES_MAX: usize = 4_000;
+
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     pub(super) roots: Vec<Root>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Root {
     pub(super) key: Vec<u8>,
     name: String,
@@ -116,6 +121,27 @@ impl Tree {
             })?;
         }
         Ok(size)
+    }
+
+    /// Fails if rounds would need much memory, would come near a limit, or would not save any reads.
+    pub(crate) fn check_suitable(&self) -> Result<(), PassError> {
+        let (mut files, mut bytes) = (0, 0);
+        self.roots.iter().try_for_each(|root| {
+            self.visit(&root.key, &mut |path, file, stat| {
+                (files, bytes) = (files + 1, bytes + stat.len());
+                let depth = path.split(|it| *it == b'/').count();
+                let reason = if depth == 1 && !super::stamp::is_reliable(file).unwrap_or(false) {
+                    "its file system does not report all changes"
+                } else if files > SUITABLE_FILES_MAX || bytes > SUITABLE_BYTES_MAX {
+                    "it is too large"
+                } else if depth > DEPTH_MAX / 2 || path.len() > SUITABLE_PATH_BYTES_MAX {
+                    "its directories are nested too deeply"
+                } else {
+                    return Ok(());
+                };
+                Err(PassError::Failed(reason.to_owned()))
+            })
+        })
     }
 
     /// Makes all changes of the tree durable.

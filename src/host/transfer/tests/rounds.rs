@@ -108,7 +108,7 @@ impl Pair {
             );
             self.sent = wire.bytes.len();
             sending.shutdown(Shutdown::Both).unwrap();
-            receiver.join().unwrap().and(sent)
+            receiver.join().unwrap().and(sent.map(drop))
         })
     }
 

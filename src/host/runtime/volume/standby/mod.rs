@@ -125,7 +125,7 @@ impl Runtime {
             if identify()? == identity { Ok(()) } else { Err(replaced()) }
         });
         volumes.standbys.sent.lock().insert(request.id, sent);
-        result.and_then(|()| channel.expect(&Message::Done))
+        result.and_then(|_| channel.expect(&Message::Done))
     }
 
     /// Calls `work` while the writers of these volumes and bind sources are paused.

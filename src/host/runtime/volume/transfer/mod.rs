@@ -15,6 +15,7 @@
 //! cannot block the volume, and the source then refuses to remove the volume. The target delays
 //! every task while it holds a verified copy that is not yet published.
 
+mod rounds;
 mod source;
 mod state;
 mod target;
@@ -172,6 +173,7 @@ impl Session<'_> {
 
     /// Lifts the fence on the source, and removes the staging copy on the target.
     fn abort(&self) -> Result<(), PassError> {
+        self.take_memory();
         if matches!(self.phase(), Some(Phase::Published | Phase::Removed { .. })) {
             return Err(refusal("the move is already complete"));
         }

@@ -1,9 +1,10 @@
 //! The requests to the node that a volume leaves.
 
+use super::rounds::Memory;
 use super::state::{Phase, sync_dir};
 use super::{Session, refusal};
 use crate::host::runtime::volume::{fill, has_options, remove_tree};
-use crate::host::transfer::{self, Channel, Message, Offer, PassError, Usage};
+use crate::host::transfer::{self, Channel, Message, Offer, PassError, Usage, WITH_ROUNDS};
 
 impl Session<'_> {
     pub(super) fn send(&self, is_final: bool, channel: &mut Channel<'_>) -> Result<(), PassError> {
@@ -22,13 +23,23 @@ impl Session<'_> {
         let root = self.open_data()?;
         fill::resume(&volume_dir)?;
         let freeze_token = self.begin_pass(is_final)?;
-        let usage = Usage::measure(&root)?;
+        let (index, usage) = match self.take_memory() {
+            Some(Memory::Source(index, usage)) if is_final => (Some(index), usage),
+            _ => (None, Usage::measure(&root)?),
+        };
+        let is_suitable = || self.tree(self.volumes.data_dir(self.name)).check_suitable().is_ok();
+        let has_rounds =
+            channel.data() == WITH_ROUNDS && if is_final { index.is_some() } else { is_suitable() };
         let offer =
             Offer { labels: volume.labels, created_us: volume.created.0, usage, freeze_token };
-        channel.send(&Message::Offer(offer))?;
+        channel.send_data(&Message::Offer(offer), if has_rounds { WITH_ROUNDS } else { &[] })?;
         let mut response = channel.receive()?;
         if response == Message::Accept {
-            transfer::send(&root, channel)?;
+            if has_rounds && channel.data() == WITH_ROUNDS {
+                self.send_rounds(index, usage, channel)?;
+            } else {
+                transfer::send(&root, channel)?;
+            }
             // No task may start before the target has verified its copy.
             response = channel.receive()?;
         }

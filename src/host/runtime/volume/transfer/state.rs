@@ -99,6 +99,8 @@ pub(super) struct Table {
     pub(super) states: BTreeMap<String, State>,
     /// The work in progress by volume, with its connection if it is a manager's request.
     pub(super) requests: BTreeMap<String, Option<UnixStream>>,
+    /// By volume, with the ID of the move.
+    pub(super) memories: BTreeMap<String, (u64, super::rounds::Memory)>,
     pub(super) has_expiry_thread: bool,
 }
 

@@ -8,13 +8,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
+use super::rounds::Memory;
 use super::state::{Phase, State, Table, Transfers, sync_dir};
 use super::{Session, refusal};
 use crate::host::images::Limits;
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
 use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, is_empty, remove_tree};
-use crate::host::transfer::{self, Channel, Message, PassError, Space};
+use crate::host::transfer::{self, Channel, Message, PassError, Space, WITH_ROUNDS};
 use crate::model::volume_copy::Stamp;
 
 const STAGING_DIR: &str = "volume";
@@ -53,9 +54,19 @@ impl Session<'_> {
         Transfers::watch_for_expiry(transfers);
         let root = File::open(&data).context("open", &data)?;
         VolumeMetadata { labels: offer.labels, created_us: offer.created_us }.write(&staging)?;
-        channel.send(&Message::Accept)?;
         let scratch = transfers.directory(self.name).join(SCRATCH_DIR);
-        transfer::receive(&root, &scratch, space, is_final, channel)?;
+        let token = match self.take_memory() {
+            Some(Memory::Target(token)) if staged.is_some() => token,
+            _ => 0,
+        };
+        if channel.data() == WITH_ROUNDS {
+            remove_tree(&scratch)?;
+            channel.send_data(&Message::Accept, WITH_ROUNDS)?;
+            self.receive_rounds(&self.tree(data), token, space, is_final, channel)?;
+        } else {
+            channel.send(&Message::Accept)?;
+            transfer::receive(&root, &scratch, space, is_final, channel)?;
+        }
         if !is_final {
             return Ok(());
         }

@@ -1,0 +1,97 @@
+//! Copies a moving volume in rounds, so that its final copy reads only the files that have changed.
+//!
+//! A move uses the stateless passes of `host::transfer` instead if one of its three nodes runs a
+//! release without rounds, if the volume does not suit them, or if the source has lost its index.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::{Session, refusal};
+use crate::host::transfer::rounds::exchange::{self, RoundMessage};
+use crate::host::transfer::rounds::{Applier, Index, Source, Tree, links};
+use crate::host::transfer::{Channel, Message, PassError, Space, Usage};
+
+/// What a node remembers from the first copy until the final one.
+#[derive(Debug)]
+pub(super) enum Memory {
+    Source(Index, Usage),
+    /// The token of the staging copy.
+    Target(u64),
+}
+
+impl Session<'_> {
+    pub(super) fn tree(&self, path: PathBuf) -> Tree {
+        Tree::default().with(self.name, path)
+    }
+
+    pub(super) fn take_memory(&self) -> Option<Memory> {
+        let (id, memory) = self.volumes.transfers.lock().memories.remove(self.name)?;
+        (id == self.id).then_some(memory)
+    }
+
+    fn remember(&self, memory: Memory) {
+        self.volumes.transfers.lock().memories.insert(self.name.to_owned(), (self.id, memory));
+    }
+
+    /// With an index, this is the final copy.
+    pub(super) fn send_rounds(
+        &self,
+        index: Option<Index>,
+        usage: Usage,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let (tree, is_final) = (self.tree(self.volumes.data_dir(self.name)), index.is_some());
+        // Nothing is paused: the first copy need not be consistent, and the final one has no writer.
+        let source = Source {
+            tree: &tree,
+            while_paused: &|_| Ok(()),
+            pause_max: Duration::ZERO,
+            spool_dir: &self.volumes.root,
+        };
+        let mut index = index.map_or_else(Index::new, Ok)?;
+        let mut round = |index: &mut Index| exchange::send(source, index, channel, &|| Ok(()));
+        let summary = round(&mut index)?;
+        if !is_final {
+            // The target reads its copy back from its disk, and gets what differs.
+            index = Index::new()?;
+            round(&mut index)?;
+            self.remember(Memory::Source(index, usage));
+        } else if !summary.was_quiet && round(&mut index)?.sent_bytes > 0 {
+            return Err(refusal("a process is still writing to the volume"));
+        }
+        channel.send(&Message::End)
+    }
+
+    pub(super) fn receive_rounds(
+        &self,
+        tree: &Tree,
+        mut token: u64,
+        space: Space<'_>,
+        is_final: bool,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let (mut applier, mut last) = (Applier::new(tree, space), None);
+        let summary = loop {
+            let begin = match (channel.receive()?, last) {
+                (Message::Round(RoundMessage::Begin(begin)), _) => begin,
+                (Message::End, Some(summary)) => break summary,
+                _ => return Err(PassError::protocol("an unfinished round")),
+            };
+            if begin.continues(token) {
+                channel.send(&Message::Accept)?;
+            } else {
+                links::split(tree, &mut applier)?;
+                tree.sync()?;
+                begin.describe(tree.clone(), 0, channel)?;
+            }
+            (last, token) = (exchange::receive(&mut applier, channel)?, begin.next_token);
+            channel.send(&Message::Accept)?;
+        };
+        if !is_final {
+            self.remember(Memory::Target(token));
+        } else if summary.has_links {
+            links::join(tree)?;
+        }
+        tree.sync()
+    }
+}
