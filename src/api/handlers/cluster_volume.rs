@@ -40,7 +40,13 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
             not_reporting.join(", ")
         )
     });
-    Ok(Reply::json(&ClusterVolumeList { volumes, warnings: warning.into_iter().collect(), binds }))
+    let standbys = super::standby::all(engine, &view);
+    Ok(Reply::json(&ClusterVolumeList {
+        volumes,
+        warnings: warning.into_iter().collect(),
+        binds,
+        standbys,
+    }))
 }
 
 /// `POST /skep/volumes/{name}/release`. The parameter `to` names the node whose copy is kept.

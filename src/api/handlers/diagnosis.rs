@@ -63,6 +63,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         feature_level: view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level),
         members: view.nodes.iter().map(member).collect(),
         service_warnings: problems::lines(&view),
+        standbys: super::standby::all(engine, &view),
     }))
 }
 

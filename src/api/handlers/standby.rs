@@ -31,7 +31,11 @@ pub(crate) fn all(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
 fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
     let statuses = if view.standbys.is_empty() { Vec::new() } else { engine.standby_status() };
     let convert = |record: &Standby| {
-        let status = statuses.iter().find(|it| it.id == record.id).cloned().unwrap_or_default();
+        let status = statuses.iter().find(|it| it.id == record.id).cloned();
+        let status = status.unwrap_or_else(|| Status {
+            problem: "the leader does not respond".to_owned(),
+            ..Status::default()
+        });
         let mut standby = to_json(view, record, status);
         standby.age = standby.age.or_else(|| age_of_newest_point(engine, view, record));
         standby

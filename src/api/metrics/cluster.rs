@@ -1,9 +1,10 @@
 //! The metrics that only managers report: Raft, nodes and services.
 
-use super::text::Exposition;
+use super::text::{Exposition, seconds};
 use crate::api::convert;
 use crate::daemon::status::ManagerStatus;
 use crate::logic::manager::io::View;
+use crate::model::engine::standby::Standby;
 use crate::model::node::{Availability, NodeState, Role};
 
 pub(super) fn write(out: &mut Exposition, manager: &ManagerStatus) {
@@ -60,4 +61,26 @@ fn write_services(out: &mut Exposition, view: &View) {
     for (name, status) in &services {
         running.sample(&[("service", name)], status.running_tasks);
     }
+}
+
+pub(super) fn write_standbys(out: &mut Exposition, standbys: &[Standby]) {
+    if standbys.is_empty() {
+        return;
+    }
+    let mut write = |name, help, value: &dyn Fn(&Standby) -> Option<String>| {
+        let mut family = out.family(name, help);
+        for (it, value) in standbys.iter().filter_map(|it| Some((it, value(it)?))) {
+            family.sample(
+                &[("volume", &it.name), ("standby", &it.node_name), ("standby_id", &it.node_id)],
+                value,
+            );
+        }
+    };
+    write("standby_age_seconds", "Age of a standby copy.", &|it| it.age.map(seconds));
+    write("standby_healthy", "Whether a standby is current and has no problem.", &|it| {
+        Some(u8::from(it.warning().is_none()).to_string())
+    });
+    write("standby_pause_seconds", "Pause of the last round.", &|it| {
+        Some(seconds(it.last_round.as_ref()?.pause))
+    });
 }

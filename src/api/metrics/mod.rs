@@ -55,6 +55,7 @@ fn collect_swarm(out: &mut Exposition, engine: &dyn Engine, memory: u64) -> Resu
     node::write_restarts(out, &status.restarts);
     if let Some(manager) = &status.manager {
         cluster::write(out, manager);
+        cluster::write_standbys(out, &super::handlers::standby::all(engine, &manager.view));
     }
     node::write_tasks(out, &usage::containers(engine, memory)?);
     if let Some(expiry) = status.certificate_expiry {

@@ -14,6 +14,7 @@ use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
+use crate::model::engine::standby::Standby;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{
     ClusterVolume, ClusterVolumeList, Volume, VolumeCreate, VolumeList, VolumesPruneReport,
@@ -49,6 +50,7 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
         ("MovingTo", "MOVING TO"),
         ("Generation", "GENERATION"),
         ("Problem", "PROBLEM"),
+        ("Standby", "STANDBY"),
     ],
 };
 
@@ -121,10 +123,12 @@ fn list_cluster(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     if args.quiet {
         volumes.dedup_by(|a, b| a.name == b.name);
     }
-    let rows: Vec<Row> = volumes.iter().map(cluster_volume_row).collect();
-    let with_moves = format!("{}\t{{{{.MovingTo}}}}", CLUSTER_LISTING.table);
+    let rows: Vec<Row> =
+        volumes.iter().map(|it| cluster_volume_row(it, &listed.standbys)).collect();
     let has_moves = volumes.iter().any(|volume| !volume.moving_to.is_empty());
-    let table = if has_moves { &with_moves } else { CLUSTER_LISTING.table };
+    let moves = if has_moves { "\t{{.MovingTo}}" } else { "" };
+    let standbys = if listed.standbys.is_empty() { "" } else { "\t{{.Standby}}" };
+    let table = &[CLUSTER_LISTING.table, moves, standbys].concat();
     ctx.print(&Listing { table, ..CLUSTER_LISTING }.text(
         &rows,
         args.format.as_deref(),
@@ -132,8 +136,11 @@ fn list_cluster(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     )?)
 }
 
-fn cluster_volume_row(volume: &ClusterVolume) -> Row {
+fn cluster_volume_row(volume: &ClusterVolume, standbys: &[Standby]) -> Row {
+    let standbys =
+        standbys.iter().filter(|it| it.holder_id == volume.node_id && it.covers(&volume.name));
     row([
+        ("Standby", standbys.map(super::standby::summary).collect::<Vec<_>>().join("; ")),
         ("Name", volume.name.clone()),
         ("Node", volume.node_name.clone()),
         ("NodeID", volume.node_id.clone()),

@@ -66,7 +66,7 @@ fn a_promotion_loses_only_the_last_writes_and_the_old_node_keeps_them() {
     cluster.nodes[1].start_daemon();
     let old = &cluster.nodes[1];
     old.wait("the task waits", || {
-        old.skep(&["node", "ps", "--no-trunc"]).out.contains("may have taken over").then_some(())
+        old.api("/skep/tasks").to_string().contains("may have taken over").then_some(())
     });
     cluster.reattach_interface(1);
     let manager = &cluster.nodes[0];
@@ -156,4 +156,26 @@ fn an_image_update_gets_a_restore_point_and_a_restore_can_be_undone() {
     run(manager, &format!("volume restore --at {before_update} --into rescued wal"));
     assert_eq!(read(other, "rescued", "twin"), "old schema");
     assert_fails(other, "volume restore --node self --into rescued wal", "volume rescued exists");
+}
+
+#[test]
+fn a_standby_that_falls_behind_is_reported_by_every_manager() {
+    let mut cluster = writer_on_a_worker();
+    run(&cluster.nodes[0], &format!("node promote {}", cluster.id(1)));
+    add(&cluster, "--interval 1s --max-age 2s");
+    cluster.nodes[2].stop_daemon();
+    let follower = &cluster.nodes[1];
+    follower.wait("it is behind", || {
+        follower.skep(&["volume", "ls", "--cluster"]).out.contains(" (behind, ").then_some(())
+    });
+    let check = follower.skep(&["check", "--cluster"]);
+    assert!(check.out.contains("s old): the copy is behind"), "{check:?}");
+    let metrics = follower.api_get("/metrics").unwrap();
+    let value = |name| {
+        metrics.lines().find(|it| it.starts_with(name))?.rsplit(' ').next()?.parse::<f64>().ok()
+    };
+    assert!(
+        value("skep_standby_healthy") == Some(0.0) && value("skep_standby_age") >= Some(2.0),
+        "{metrics}"
+    );
 }

@@ -5,6 +5,7 @@ use super::findings::{Findings, count_nodes};
 use super::{CheckedNode, Report, Unchecked, ports};
 use crate::base::duration::format_duration;
 use crate::base::units::human_size_3;
+use crate::cli::commands::standby;
 use crate::cli::output::table::natural_cmp;
 use crate::model::engine::diagnosis::{KIND_DISK, KIND_PORT, Membership};
 
@@ -30,6 +31,19 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
     }
     for text in &cluster.service_warnings {
         findings.add("services", Failed, "", text, "");
+    }
+    for it in &cluster.standbys {
+        let subject = format!("{} on {}", it.name, standby::summary(it));
+        match it.warning() {
+            Some(warning) => findings.add(
+                "standbys",
+                Failed,
+                "",
+                &format!("{subject}: {warning}"),
+                "see 'skep help standby'",
+            ),
+            None => findings.add("standbys", super::findings::Verdict::Ok, "", &subject, ""),
+        }
     }
     findings
 }

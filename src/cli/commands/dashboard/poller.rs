@@ -19,6 +19,7 @@ use crate::cli::client::query::Filters;
 use crate::cli::error::CliError;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
+use crate::model::engine::standby::Standby;
 use crate::model::engine::task::Task;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,7 +48,7 @@ impl Poller {
     pub(super) fn start(client: &Client) -> io::Result<Self> {
         let poller = Self { feed: Arc::default() };
         let threads: [fn(&Client, &Feed); 4] =
-            [poll_nodes, poll_services, usage::poll, events::follow];
+            [poll_nodes, poll_services, poll_standbys, usage::poll, events::follow];
         for run in threads {
             let (client, feed) = (client.clone(), Arc::clone(&poller.feed));
             thread::Builder::new().spawn(move || run(&client, &feed))?;
@@ -82,6 +83,16 @@ fn poll_services(client: &Client, feed: &Feed) {
         // The task list can be large. This leaves a slow manager idle for half of the time.
         feed.sleep(started.elapsed().clamp(POLL_PAUSE, POLL_INTERVAL));
         feed.wait_until_stale(Resource::Services, POLL_INTERVAL);
+    }
+}
+
+/// The other polls report an outage. An older daemon has no standbys.
+fn poll_standbys(client: &Client, feed: &Feed) {
+    while feed.is_open() {
+        if let Ok(all) = client.get_within::<Vec<Standby>>("/skep/standbys", TIMEOUT_SECS) {
+            feed.publish("standbys", &all.iter().map(summary::standby).collect());
+        }
+        feed.sleep(POLL_INTERVAL);
     }
 }
 

@@ -15,6 +15,7 @@ use crate::cli::text::ellipsis;
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
+use crate::model::engine::standby::Standby;
 use crate::model::engine::task::{Task, TaskSpec};
 use crate::model::image::reference::strip_digest;
 
@@ -41,6 +42,18 @@ fn node(node: &Node) -> Value {
         "address": node.status.addr,
         "architecture": description.platform.architecture,
         "version": description.engine.engine_version,
+    })
+}
+
+pub(super) fn standby(standby: &Standby) -> Value {
+    json!({
+        "id": standby.id,
+        "name": standby.name,
+        "holder": standby.holder_name,
+        "node": standby.node_name,
+        "state": standby.state,
+        "age": standby.age.map(|nanos| nanos.div_ceil(1_000_000_000)),
+        "warning": ellipsis(&standby.warning().unwrap_or_default(), ERROR_CHARS_MAX),
     })
 }
 

@@ -193,8 +193,14 @@ pub(super) fn fetch(client: &Client) -> Result<Vec<Standby>, CliError> {
     })
 }
 
+/// Such as `pi3 (current, 12s old)`.
+pub(super) fn summary(standby: &Standby) -> String {
+    let age = standby.age.map(|_| format!(", {} old", age(standby))).unwrap_or_default();
+    format!("{} ({}{age})", standby.node_name, standby.state)
+}
+
 /// The age of the copy, rounded up to seconds. Empty if it is unknown.
-pub(super) fn age(standby: &Standby) -> String {
+fn age(standby: &Standby) -> String {
     duration(standby.age.map(|it| it.next_multiple_of(1_000_000_000)))
 }
 
@@ -244,11 +250,7 @@ fn watch(
 fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliError> {
     let mut found = fetch(client)?;
     found.retain(|it| it.covers(name) && it.state != "removing");
-    let choices = found.iter().map(|it| match it.age {
-        Some(_) => format!("{} ({} old)", it.node_name, age(it)),
-        None => it.node_name.clone(),
-    });
-    let choices = choices.collect::<Vec<_>>().join(", ");
+    let choices = found.iter().map(summary).collect::<Vec<_>>().join(", ");
     // A removed node can be named only by its ID.
     let known = node.filter(|node| found.iter().any(|it| it.node_id == *node));
     if let Some(id) = known.map_or_else(|| node_id(client, node), |id| Ok(Some(id.to_owned())))? {

@@ -46,6 +46,7 @@ engine! {
         omit {
             /// Why services are held or cannot use their data, with the remedies.
             service_warnings: Vec<String>,
+            standbys: Vec<super::standby::Standby>,
         }
     }
 

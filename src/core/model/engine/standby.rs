@@ -76,6 +76,18 @@ engine! {
 }
 
 impl Standby {
+    /// Why the user has to look at it.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let state = match self.state.as_str() {
+            "behind" => "the copy is behind",
+            "incomplete" => "the first copy is not complete",
+            _ => "",
+        };
+        let separator = if state.is_empty() || self.problem.is_empty() { "" } else { ": " };
+        Some(format!("{state}{separator}{}", self.problem)).filter(|it| !it.is_empty())
+    }
+
     /// Whether it keeps this volume or bind source.
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {

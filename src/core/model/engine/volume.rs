@@ -1,5 +1,6 @@
 //! Volumes as the Engine API shows them.
 
+use super::standby::Standby;
 use super::{Labels, engine};
 
 /// The response header with the estimated size of a volume's archive.
@@ -131,7 +132,7 @@ engine! {
     /// `GET /skep/volumes`.
     ClusterVolumeList {
         always { volumes: Vec<ClusterVolume>, warnings: Vec<String> }
-        omit { binds: Vec<ClusterVolume> }
+        omit { binds: Vec<ClusterVolume>, standbys: Vec<Standby> }
     }
 
     /// The body of `POST /volumes/create`.

@@ -65,7 +65,7 @@ function update() {
   render(byId("health", HTMLElement), health && badge(health));
   render(byId("alert", HTMLElement), outageBanner(outage, hasData));
   main.classList.toggle("stale", outage !== null);
-  if (hasData) render(main, overview(cluster, state.events ?? [], cpuHistory, filter.value.trim()));
+  if (hasData) render(main, overview(cluster, state, cpuHistory, filter.value.trim()));
   else render(main, !outage && h("p.empty", {}, "Loading…"));
   updatePanel(cluster, hasData ? selection() : null, outage);
 }

@@ -2,10 +2,10 @@
 
 /** @import { Cluster, Level, Node, Service, Task } from "./cluster.js" */
 /** @import { Child } from "./dom.js" */
-/** @import { ClusterEvent } from "./types.js" */
+/** @import { ClusterEvent, Standby, State } from "./types.js" */
 import { hasProblem, problemsFirst, sum, totalCpu, totalUsage } from "./cluster.js";
 import { h } from "./dom.js";
-import { ago, bytes, capitalize, clock, dotted, matches, percent, plural } from "./format.js";
+import { ago, bytes, capitalize, clock, dotted, duration, matches, percent, plural } from "./format.js";
 import { badge, bar, chart, collapse, link, nodeMeters, progress, temperature, usageBar } from "./widgets.js";
 
 /** Number of tasks on a node's card. Its details list all of them. */
@@ -23,11 +23,11 @@ const UPDATE_EVENTS = {
 
 /**
  * @param {Cluster} cluster
- * @param {ClusterEvent[]} events
+ * @param {State} state
  * @param {number[]} cpuHistory
  * @param {string} query
  */
-export function overview(cluster, events, cpuHistory, query) {
+export function overview(cluster, { events = [], standbys = [] }, cpuHistory, query) {
   /** @param {Task} task */
   const taskMatches = (task) => matches(query, task.name, task.id, task.image, task.nodeName, task.label, task.reason);
   /** @param {Node} node */
@@ -45,13 +45,15 @@ export function overview(cluster, events, cpuHistory, query) {
   const described = events
     .map((event) => describeEvent(event, cluster))
     .filter((event) => matches(query, event.subject, event.text));
+  const copies = standbys.filter((it) => matches(query, it.name, it.holder, it.node, it.state, it.warning));
+  const failing = copies.filter((it) => it.warning);
   return [
     totals(cluster, cpuHistory),
-    problemList(nodes, services),
+    problemList(nodes, services, failing),
     h(
       "div.columns",
       {},
-      h("div", {}, nodeGrid(nodes, query), serviceList(services, query)),
+      h("div", {}, nodeGrid(nodes, query), serviceList(services, query), standbyList(copies)),
       eventList(described, query),
     ),
   ];
@@ -119,12 +121,14 @@ function totals(cluster, cpuHistory) {
 /**
  * @param {Node[]} nodes
  * @param {Service[]} services
+ * @param {Standby[]} standbys
  */
-function problemList(nodes, services) {
-  const problems = [...nodes, ...services].filter(hasProblem).sort(problemsFirst);
+function problemList(nodes, services, standbys) {
+  const problems = [...[...nodes, ...services].filter(hasProblem).sort(problemsFirst), ...standbys];
   if (problems.length === 0) return null;
   const [shown, more] = collapse("problems", problems, 5);
   const rows = shown.map((it) => {
+    if ("holder" in it) return standbyRow(it);
     const kind = "role" in it ? "node" : "service";
     const name = h("span.subject", {}, link("a.name.cover", kind, it.id, it.name), h("small", {}, kind));
     return h("li.row.problem", { key: it.id }, badge(it), name, h("span.reason", {}, it.reason));
@@ -286,4 +290,18 @@ function eventList(events, query) {
     rows.length > 0 ? h("ol.card.events", {}, rows) : empty(query, "No events yet."),
     more,
   );
+}
+
+/** @param {Standby[]} standbys */
+function standbyList(standbys) {
+  if (standbys.length === 0) return null;
+  return section("standbys", "Standby copies", `${standbys.length}`, h("ul.card", {}, standbys.map(standbyRow)));
+}
+
+/** @param {Standby} standby */
+function standbyRow({ id, name, holder, node, state, age, warning }) {
+  const subject = h("span.subject", {}, h("span.name", {}, name), h("small", {}, `${holder} → ${node}`));
+  const reason = h("span.reason", {}, dotted(age === null ? "" : `${duration(age)} old`, warning));
+  const label = badge({ level: warning ? "warn" : "ok", label: capitalize(state) });
+  return h("li.row.problem", { key: id }, label, subject, reason);
 }

@@ -76,6 +76,17 @@
  * @property {Record<string, string | undefined>} attributes
  */
 
+/**
+ * @typedef {object} Standby
+ * @property {string} id
+ * @property {string} name
+ * @property {string} holder
+ * @property {string} node
+ * @property {string} state
+ * @property {number | null} age Seconds.
+ * @property {string} warning
+ */
+
 /** @typedef {{condition: string, message: string}} Outage */
 
 /**
@@ -85,6 +96,7 @@
  * @property {{services: ServiceSummary[], tasks: TaskSummary[]}} [workload] Newest task first.
  * @property {Record<string, NodeUsage>} [usage] By node ID.
  * @property {Record<string, string[]>} [warnings] By node ID.
+ * @property {Standby[]} [standbys]
  * @property {ClusterEvent[]} [events] Newest first.
  * @property {Outage | null} [nodesError]
  * @property {Outage | null} [workloadError]
