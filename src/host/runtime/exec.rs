@@ -98,11 +98,15 @@ impl Runtime {
     /// # Errors
     /// The container is not running, the request is invalid, or runc fails.
     pub fn exec(&self, request: &ExecRequest) -> Result<Process, ExecError> {
+        self.pauses.between(request.task, || self.exec_now(request))
+    }
+
+    fn exec_now(&self, request: &ExecRequest) -> Result<Process, ExecError> {
         if !self.is_running(request.task)? {
             return Err(ExecError::NotRunning);
         }
         if self.is_paused(request.task) {
-            let text = "the container is paused for a volume export: try again when that has ended";
+            let text = "the container is paused for a volume export or copy: try again later";
             return Err(RuntimeError::Unavailable(text.to_owned()).into());
         }
         self.restore_apparmor_profile(request.task);

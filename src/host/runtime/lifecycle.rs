@@ -53,7 +53,8 @@ impl Runtime {
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Ok(None);
         }
-        let response = client.call(Request::Start, START_TIMEOUT + SHIM_TIMEOUT);
+        let response =
+            self.pauses.between(task, || client.call(Request::Start, START_TIMEOUT + SHIM_TIMEOUT));
         self.record_start(task);
         match self.kill_on_error(task, &paths, response)? {
             ShimResponse::Done => {}

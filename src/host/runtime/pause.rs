@@ -13,6 +13,7 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -29,9 +30,12 @@ use crate::model::volume::is_bind;
 /// How long containers stay paused without a call of [`Pause::renew`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pauses of one daemon.
+/// How long a pause and a call of runc wait for each other.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The pauses of one daemon, and a signal that a pause or a call of runc has ended.
 #[derive(Debug, Default)]
-pub(super) struct Pauses(Mutex<State>);
+pub(super) struct Pauses(Mutex<State>, Condvar);
 
 #[derive(Debug, Default)]
 struct State {
@@ -41,6 +45,8 @@ struct State {
     total: Duration,
     pauses: BTreeMap<u64, Target>,
     frozen: BTreeMap<TaskId, Frozen>,
+    /// The containers in which runc is starting a process.
+    entered: Vec<TaskId>,
 }
 
 #[derive(Debug)]
@@ -81,6 +87,23 @@ pub(crate) enum PauseError {
     Runtime(#[from] RuntimeError),
 }
 
+impl Pauses {
+    fn wait_while(&self, condition: &dyn Fn(&State) -> bool) -> MutexGuard<'_, State> {
+        let waited = self.1.wait_timeout_while(self.0.lock(), HANDOVER_TIMEOUT, |it| condition(it));
+        waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Starts a process in a container between two short pauses, because runc refuses a frozen one.
+    pub(super) fn between<T>(&self, task: TaskId, start: impl FnOnce() -> T) -> T {
+        self.wait_while(&|it| it.frozen.contains_key(&task)).entered.push(task);
+        let result = start();
+        let entered = &mut self.0.lock().entered;
+        entered.iter().position(|it| *it == task).map(|at| entered.swap_remove(at));
+        self.1.notify_all();
+        result
+    }
+}
+
 impl Runtime {
     /// Freezes every running container that mounts one of these volumes or bind sources writably.
     ///
@@ -110,7 +133,7 @@ impl Runtime {
 
     /// Registers a pause as a holder of the task, and starts the task's watchdog if necessary.
     fn hold(&self, task: TaskId, id: u64) -> Result<(), RuntimeError> {
-        let mut state = self.pauses.0.lock();
+        let mut state = self.pauses.wait_while(&|it| it.entered.contains(&task));
         if let Some(frozen) = state.frozen.get_mut(&task)
             && frozen.watchdog.heartbeat()
         {
@@ -138,6 +161,7 @@ impl Runtime {
             .thaw(&task.to_string())
             .and_then(|()| ignore_not_found(fs::remove_file(&marker)).context("remove", &marker));
         log_err_chain!(warn, thawed, "task {task}: cannot resume it");
+        self.pauses.1.notify_all();
         state.frozen.remove(&task);
     }
 
