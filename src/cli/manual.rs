@@ -26,7 +26,7 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 22] = [
+pub(crate) static PAGES: [Page; 23] = [
     page!("install"),
     page!("clusters"),
     page!("backup"),
@@ -39,6 +39,7 @@ pub(crate) static PAGES: [Page; 22] = [
     page!("stacks"),
     page!("secrets"),
     page!("storage"),
+    page!("standby"),
     page!("networking"),
     page!("nat"),
     page!("monitoring"),

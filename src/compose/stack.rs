@@ -7,6 +7,7 @@ use super::node::Location;
 use crate::model::engine::Labels;
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::standby::StandbyRequest;
 pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 
 /// Docker's label for a service's image as the file names it.
@@ -71,6 +72,14 @@ pub struct Service {
     pub local_paths: Vec<PathBuf>,
     /// The file declares that all nodes have the sources of the service's bind mounts.
     pub shared_binds: bool,
+    pub standbys: Vec<Standby>,
+}
+
+/// A standby that the file asks for.
+#[derive(Clone, Debug)]
+pub struct Standby {
+    pub origin: Origin,
+    pub request: StandbyRequest,
 }
 
 /// An entry of `depends_on`.

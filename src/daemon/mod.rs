@@ -14,7 +14,7 @@
 //! handle, event              what API threads share with the loop, and the loop's queue
 //! manager                    the manager's Raft log, and the callers of its commands
 //! sessions, security         sessions between nodes; the CA and autolock
-//! moves                      performs the operations of volume moves
+//! moves                      performs the operations of volume moves and standbys
 //! discovery                  gossip
 //! rpc                        connections to other nodes
 //! executor                   the worker: containers, health checks, the proxy

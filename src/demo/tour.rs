@@ -25,6 +25,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size read.
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 
+const ORDER: &str = "1,honey,paid";
+
 /// The stack that the demo deploys.
 const COMPOSE_FILE: &str = r#"services:
   web:
@@ -48,6 +50,7 @@ pub(super) fn run_tour(hosts: &DemoHosts) -> Result<()> {
     tour.create_swarm()?;
     tour.create_service()?;
     tour.deploy_stack()?;
+    tour.add_standby()?;
     tour.disconnect_node()?;
     tour.kill_leader()?;
     tour.print_next_steps()
@@ -153,6 +156,40 @@ impl Tour<'_> {
             .ok_or_else(|| std::io::Error::other("the API reports no PID"))
     }
 
+    fn add_standby(&self) -> Result<()> {
+        print("\n# A service keeps its data on pi-3, and pi-2 keeps a standby copy.\n")?;
+        let create = "service create -q --name db --mount src=orders,dst=/data skep/hello";
+        self.run(3, &["volume", "create", "orders"])?;
+        let path = self.orders(3)?;
+        print(&format!("\npi-3$ echo {ORDER} > {path}\n"))?;
+        std::fs::write(&path, ORDER).map_err(context(format!("write {path}")))?;
+        self.wait_until("pi-3 reports the volume", || {
+            Ok(self.capture(1, &["volume", "ls", "--cluster"])?.contains("orders"))
+        })?;
+        self.run(1, &Vec::from_iter(create.split(' ')))?;
+        self.run(1, &["volume", "standby", "add", "--node", "pi-2", "orders"])?;
+        self.run(1, &["volume", "standby", "ls"])
+    }
+
+    fn promote_standby(&self) -> Result<()> {
+        print("\n# The data outlives pi-3: db continues on the standby.\n")?;
+        self.run(1, &["volume", "promote", "--force", "orders"])?;
+        self.wait_until("db runs on pi-2", || {
+            let tasks = self
+                .capture(1, &["service", "ps", "--format", "{{.Node}} {{.CurrentState}}", "db"])?;
+            Ok(tasks.contains("pi-2 Running"))
+        })?;
+        let path = self.orders(2)?;
+        let text = std::fs::read_to_string(&path).map_err(context(format!("read {path}")))?;
+        print(&format!("\npi-2$ cat {path}\n{text}\n"))
+    }
+
+    /// The path of the data of `db` on a host.
+    fn orders(&self, node: u8) -> Result<String> {
+        Ok(self.capture(node, &["volume", "inspect", "--format", "{{.Mountpoint}}", "orders"])?
+            + "/orders.csv")
+    }
+
     fn disconnect_node(&self) -> Result<()> {
         print("\n# Disconnect pi-3 from the network.\n")?;
         let started = Instant::now();
@@ -169,6 +206,7 @@ impl Tour<'_> {
         ))?;
         self.run(1, &["node", "ls"])?;
         self.run(1, &["service", "ps", "--filter", "desired-state=running", "website"])?;
+        self.promote_standby()?;
         print("\n# Reconnect pi-3. No replica runs twice.\n")?;
         self.hosts.set_connected(3, true)?;
         self.wait_until("pi-3 is ready", || {

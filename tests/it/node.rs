@@ -316,7 +316,7 @@ impl Node {
 
     /// The response body of a GET. Tests poll with this, and a curl process per poll would use more
     /// CPU than the daemon. HTTP/1.0 rules out chunked responses.
-    fn api_get(&self, path: &str) -> io::Result<String> {
+    pub(crate) fn api_get(&self, path: &str) -> io::Result<String> {
         let mut stream = UnixStream::connect(self.socket())?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;

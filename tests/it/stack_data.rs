@@ -256,3 +256,45 @@ fn a_release_needs_a_choice_between_copies_and_an_old_copy_can_be_removed() {
     wait_listed(manager, "app_a@pi3");
     assert!(fails(manager, "volume rm app_a").contains("The volume is on pi3"));
 }
+
+#[test]
+fn a_file_asks_for_a_standby_of_a_bind_source_and_its_group() {
+    let cluster = swarm(2);
+    let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
+    let db = |standby: &str| {
+        format!(
+            "db: volumes: [a:/a, {{type: bind, source: ./db, target: /db, x-skep: {{standby: {standby}}}}}]"
+        )
+    };
+    put_file(manager, "db");
+    for (standby, error) in [
+        ("{intervall: 1m}", "did you mean \"interval\""),
+        ("{node: pi9}", "\"pi9\" not found"),
+        ("{interval: 1ms}", "between 1s"),
+    ] {
+        assert_refused(manager, &[&db(standby)], &[], error);
+    }
+    assert!(deployed(manager, &[&db("true")], &[]).out.contains("Creating standby of /"));
+    assert!(!deployed(manager, &[&db("{node: pi2}")], &[]).out.contains("standby"));
+    manager.wait("the first copy", || {
+        run(manager, "volume standby ls").out.contains("Current").then_some(())
+    });
+    fs::write(on_disk(manager, "db/file"), "newer").unwrap();
+    put_file(worker, "db");
+    run(manager, "volume promote -f app_a");
+    let task = wait_on(&cluster, "app_db", 1);
+    let read = |it: std::io::Result<fs::DirEntry>| {
+        fs::read_to_string(it.unwrap().path().join("file")).unwrap()
+    };
+    assert_eq!(fs::read_to_string(on_disk(worker, "db/file")).unwrap(), "newer");
+    assert!(
+        fs::read_dir(on_disk(worker, "")).unwrap().map(read).any(|it| it == "data"),
+        "the files that were in the way"
+    );
+    assert!(
+        deployed(manager, &[&db("{node: pi2, interval: 5m}")], &[])
+            .out
+            .contains("Updating standby")
+    );
+    assert_eq!(wait_on(&cluster, "app_db", 1), task);
+}

@@ -345,6 +345,7 @@ const MOUNT: Kind = Fields(&[
     key("tmpfs", TMPFS_OPTIONS),
     key("type", OneOf(&["bind", "volume", "tmpfs", "cluster", "npipe", "image"])).required(),
     key("volume", VOLUME_OPTIONS),
+    key("x-skep", Any).keep_empty(),
 ]);
 
 const BIND_OPTIONS: Kind = Fields(&[

@@ -11,6 +11,7 @@ mod mounts;
 mod networks;
 mod payloads;
 mod service;
+mod standby;
 mod unsupported;
 
 #[cfg(test)]

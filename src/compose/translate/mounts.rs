@@ -2,26 +2,27 @@
 
 use std::path::PathBuf;
 
-use super::Scope;
 use super::field::{Field, octal};
+use super::{Scope, standby};
 use crate::base::units::parse_ram;
-use crate::compose::stack::Origin;
+use crate::compose::stack::{Origin, Standby};
 use crate::model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
 use crate::model::engine::{Driver, Labels};
 use crate::model::local_data::path_volume_name;
 use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
-/// Returns the mounts, and the relative paths among their sources in resolved form.
+/// Returns the mounts, the relative paths among their sources in resolved form, and their standbys.
 pub(super) fn translate(
     scope: &Scope<'_>,
     service: &Field<'_>,
     key: &str,
-) -> (Vec<Mount>, Vec<PathBuf>) {
-    let mut builder = Builder { scope, service: key, local_paths: Vec::new() };
+) -> (Vec<Mount>, Vec<PathBuf>, Vec<Standby>) {
+    let mut builder =
+        Builder { scope, service: key, local_paths: Vec::new(), standbys: Vec::new() };
     let mut mounts: Vec<Mount> =
         service.list("volumes").iter().filter_map(|item| builder.mount(item)).collect();
     mounts.extend(service.list("tmpfs").iter().filter_map(|item| item.parse(short_tmpfs)));
-    (mounts, builder.local_paths)
+    (mounts, builder.local_paths, builder.standbys)
 }
 
 /// The name of the volume that the file calls `key`, if that volume must already exist.
@@ -34,6 +35,7 @@ struct Builder<'a> {
     scope: &'a Scope<'a>,
     service: &'a str,
     local_paths: Vec<PathBuf>,
+    standbys: Vec<Standby>,
 }
 
 impl Builder<'_> {
@@ -68,6 +70,7 @@ impl Builder<'_> {
                 });
             }
         }
+        self.standbys.extend(standby::translate(item, &mount.source));
         Some(mount)
     }
 
@@ -111,6 +114,7 @@ impl Builder<'_> {
         }
         match self.scope.definition("volumes", &mount.source) {
             Some((definition, name)) => {
+                self.standbys.extend(standby::translate(&definition, &name));
                 mount.source = name;
                 self.apply_definition(&definition, &mut options);
             }

@@ -43,7 +43,7 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
 
 fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> Service {
     let (deploy, extensions) = (field.get("deploy"), field.get("x-skep"));
-    let (mounts, mut local_paths) = mounts::translate(scope, field, key);
+    let (mounts, mut local_paths, standbys) = mounts::translate(scope, field, key);
     let shared_binds = extensions.as_ref().is_some_and(|it| it.flag("shared_binds"));
     if shared_binds {
         local_paths.clear();
@@ -62,6 +62,9 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     let is_job = mode.replicated_job.is_some() || mode.global_job.is_some();
     let rollout = |key| deploy::update_config(&deploy.as_ref()?.get(key)?, is_job);
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
+    // Otherwise the service would restart for its lease just after its first start.
+    let fails_over = standbys.iter().any(|it| it.request.settings.failover_after.is_some());
+    let on_disconnect = on_disconnect.or(fails_over.then_some("stop"));
     let endpoint_mode =
         deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
     let restart_policy = deploy::restart_policy(field, is_job, scope.defaults);
@@ -91,7 +94,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     };
     let resolve_image = field.get("pull_policy").and_then(|policy| resolve_image(&policy));
     let (origin, depends_on) = (field.origin(), Vec::new());
-    Service { origin, spec, depends_on, resolve_image, local_paths, shared_binds }
+    Service { origin, spec, depends_on, resolve_image, local_paths, standbys, shared_binds }
 }
 
 fn dependencies(scope: &Scope<'_>, service: &Field<'_>) -> Vec<Dependency> {

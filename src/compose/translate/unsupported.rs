@@ -46,7 +46,14 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
 ];
 
 /// The keys of the `x-skep` mappings, for suggestions.
-const EXTENSIONS: [&str; 8] = [
+const EXTENSIONS: [&str; 15] = [
+    "standby",
+    "node",
+    "interval",
+    "failover_after",
+    "max_age",
+    "max_pause",
+    "history_size",
     "on_unhealthy",
     "on_disconnect",
     "shared_binds",
@@ -60,7 +67,7 @@ const EXTENSIONS: [&str; 8] = [
 /// Records a warning or an error for each unread key below `field`.
 pub(super) fn report(field: &Field<'_>) {
     for (key, child) in field.children() {
-        let is_extension = field.path.ends_with("x-skep");
+        let is_extension = field.path.ends_with("x-skep") || field.path.ends_with("x-skep.standby");
         if child.was_read() || key == "x-skep" {
             report(&child);
         } else if is_extension {

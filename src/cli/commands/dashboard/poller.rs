@@ -47,7 +47,7 @@ pub(super) struct Poller {
 impl Poller {
     pub(super) fn start(client: &Client) -> io::Result<Self> {
         let poller = Self { feed: Arc::default() };
-        let threads: [fn(&Client, &Feed); 4] =
+        let threads: [fn(&Client, &Feed); 5] =
             [poll_nodes, poll_services, poll_standbys, usage::poll, events::follow];
         for run in threads {
             let (client, feed) = (client.clone(), Arc::clone(&poller.feed));

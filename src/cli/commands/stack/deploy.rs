@@ -76,6 +76,7 @@ pub(super) fn deploy(
         claimed.map_err(failed_to("claim", "bind source", &claim.path))?;
     }
     Rollout::new(&plan, options).run(ctx)?;
+    super::standbys::apply(&plan.services, ctx)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
 }
 

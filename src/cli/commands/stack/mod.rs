@@ -20,6 +20,7 @@ mod restarts;
 mod rollout;
 mod services;
 mod socket;
+mod standbys;
 
 use crate::cli::args::stack::StackCommand;
 use crate::cli::context::Context;

@@ -86,6 +86,7 @@ impl Plan {
         let mut retained: Vec<&Service> = cluster.services.iter().collect();
         retained.retain(|service| prune.iter().all(|it| it.id != service.id));
         order::check_ports(&mut services, &retained, &mut diagnostics);
+        super::standbys::check(&services, &cluster, &mut diagnostics);
         let services = order::sort(services, &mut diagnostics);
         notes.extend(services.iter().filter_map(digest_note));
         notes.extend(orphans.iter().filter(|_| !options.prune).map(keeping_note));
@@ -144,6 +145,8 @@ impl Plan {
                 Some(_) => format!("Would update service {name}: {}", fields.join(", ")),
             });
         }
+        let standbys = self.services.iter().flat_map(|it| &it.desired.standbys);
+        lines.extend(standbys.map(|it| format!("Would keep a standby of {}", it.request.name)));
         lines.extend(self.obsolete.iter().map(remove));
         lines
     }

@@ -48,10 +48,10 @@ pub(crate) type Members = BTreeMap<String, Member>;
 pub(crate) struct State {
     /// The standby whose round has ended last.
     pub(crate) id: u64,
-    holder: Option<NodeId>,
+    pub(super) holder: Option<NodeId>,
     pub(crate) members: Members,
     /// Of the last round that changed something.
-    summary: Summary,
+    pub(super) summary: Summary,
     /// Oldest first.
     pub(crate) points: Vec<Point>,
     /// The promotion that has begun to take the files.

@@ -37,10 +37,10 @@ pub(crate) enum RoundMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Begin {
     /// The state that the source's index describes, or 0.
-    token: u64,
+    pub(crate) token: u64,
     /// Names the state after this round.
     pub(crate) next_token: u64,
-    seed: u64,
+    pub(crate) seed: u64,
 }
 
 /// Runs a round. `check` can still refuse its commit.

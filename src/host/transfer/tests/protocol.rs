@@ -5,10 +5,17 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 
 use super::Trees;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Wall};
 use crate::host::transfer::content::{block_hashes, chunk_hash};
 use crate::host::transfer::metadata::Metadata;
 use crate::host::transfer::protocol::FileKind;
+use crate::host::transfer::replica::{Member, State};
+use crate::host::transfer::rounds::exchange::{Begin, RoundMessage};
+use crate::host::transfer::rounds::{Change, Tree};
 use crate::host::transfer::{Channel, Message, Offer, Operation, Request, Usage, write_frame};
+use crate::model::restore_point::{Point, Reason};
+use crate::model::standby::{NodeAction, NodeRequest, Round, Size, Summary};
 
 #[test]
 fn invalid_streams_are_refused_and_stay_inside_the_tree() {
@@ -110,4 +117,94 @@ fn the_messages_have_golden_bytes() {
     });
     expect_test::expect_file!["../../../../tests/data/wire/volume-transfer-messages.hex"]
         .assert_eq(&lines.concat());
+}
+
+#[test]
+fn rounds_and_standby_copies_have_golden_bytes() {
+    use NodeAction::*;
+    let (holder, data, path) =
+        (NodeId::new(1), vec!["db".to_owned()], Tree::key("db").into_bytes());
+    let round = Round {
+        holder,
+        started: Wall(2),
+        reason: Reason::Update,
+        max_pause: Span(3),
+        history_bytes: 4,
+    };
+    let summary = Summary {
+        source_clock: 1,
+        captured_after: Span(2),
+        pause: Span(3),
+        sent_bytes: 4,
+        size: Size { files: 5, bytes: 6 },
+        has_links: true,
+        was_quiet: false,
+    };
+    let member = Member { labels: [("k".into(), "v".into())].into(), created_us: 1, copy: 2 };
+    let actions = [
+        CheckDisk,
+        SendRound(round),
+        ReceiveRound(round),
+        CheckCopy,
+        Publish,
+        SendRestore(1),
+        ReceiveRestore,
+        ApplyRestore,
+        Discard,
+    ];
+    let requests = actions.map(|action| {
+        Message::Standby(NodeRequest {
+            id: 1,
+            step: 2,
+            name: "n".into(),
+            data: data.clone(),
+            action,
+        })
+    });
+    let steps = [
+        RoundMessage::Begin(Begin { token: 1, next_token: 2, seed: 3 }),
+        RoundMessage::Describe(1),
+        RoundMessage::Blocks(vec![(1, [2; 8])]),
+        RoundMessage::Entry { name: b"f".to_vec(), header: 1 },
+        RoundMessage::Commit(summary),
+        RoundMessage::Suspend,
+    ];
+    let changes = [
+        Change::Put { path: path.clone(), kind: FileKind::Fifo, metadata: Metadata::sample() },
+        Change::Block(1),
+        Change::Zeros { start: 1, end: 2 },
+        Change::Remove { path },
+        Change::EndOfPass,
+    ];
+    let messages = [
+        &requests[..],
+        &[Message::Member(member.clone())],
+        &steps.map(Message::Round),
+        &changes.map(Message::Change),
+    ]
+    .concat();
+    let point = |reason| Point {
+        number: 1,
+        time: Wall(2),
+        ended: Wall(3),
+        reason,
+        data: data.clone(),
+        segments: 4,
+        bytes: 5,
+    };
+    let points =
+        [Reason::Interval, Reason::Update, Reason::Restore, Reason::Replacement].map(point).into();
+    let state = State {
+        id: 1,
+        holder: Some(holder),
+        members: [("db".into(), member)].into(),
+        summary,
+        points,
+        promotion: Some(2),
+    };
+    let encoded = messages.iter().map(postcard::to_stdvec).chain([postcard::to_stdvec(&state)]);
+    let lines = encoded
+        .map(|it| it.unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n");
+    expect_test::expect_file!["../../../../tests/data/wire/standby-rounds.hex"]
+        .assert_eq(&lines.collect::<String>());
 }

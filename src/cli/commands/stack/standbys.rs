@@ -1,0 +1,93 @@
+//! Adds the standbys that a file asks for. A deploy never removes one, because that deletes data.
+
+use std::time::{Duration, Instant};
+
+use super::cluster::Cluster;
+use super::services::ServicePlan;
+use crate::cli::commands::standby::{PATH, fetch};
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::Standby;
+use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::standby::{LEVEL, Settings};
+
+/// How long a deploy waits for the scheduler to claim the data.
+const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) fn check(services: &[ServicePlan], cluster: &Cluster, diagnostics: &mut Diagnostics) {
+    for Standby { origin, request } in services.iter().flat_map(|it| &it.desired.standbys) {
+        let node = &request.node;
+        if cluster.feature_level < LEVEL {
+            origin.error(
+                diagnostics,
+                format!("a standby needs feature level {LEVEL}: see 'skep help install'"),
+            );
+        } else if cluster.nodes.len() < 2 {
+            origin.error(diagnostics, "a standby needs a second node: join one, or remove the key");
+        } else if !node.is_empty()
+            && !cluster.nodes.iter().any(|it| [&it.id, &it.description.hostname].contains(&node))
+        {
+            origin.error(diagnostics, format!("node {node:?} not found: see 'skep node ls'"));
+        }
+    }
+}
+
+pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
+    let (start, mut applied) = (Instant::now(), Vec::new());
+    for Standby { request, .. } in services.iter().flat_map(|it| &it.desired.standbys) {
+        let (name, mut request) = (&request.name, request.clone());
+        let mut existing = fetch(&ctx.client)?;
+        existing.retain(|it| {
+            it.covers(name) && it.state != "removing" && !it.node_name.ends_with("(removed)")
+        });
+        if let Some((first, settings)) = applied
+            .iter()
+            .find(|(first, _): &&(&String, _)| existing.iter().any(|it| it.covers(first)))
+        {
+            if *settings != request.settings {
+                ctx.print_error(&format!(
+                    "WARNING: {name} is copied together with {first}, whose standby settings apply"
+                ))?;
+            }
+            continue;
+        }
+        applied.push((name, request.settings.clone()));
+        let wanted = Settings::from(&request.settings);
+        let wanted = Settings { max_age: Some(wanted.max_age()), ..wanted };
+        existing.retain(|it| {
+            request.node.is_empty()
+                || [&it.node_id, &it.node_name, &it.holder_id, &it.holder_name]
+                    .contains(&&request.node)
+        });
+        if existing.first().is_some_and(|it| Settings::from(&it.settings) == wanted) {
+            continue;
+        }
+        let holder = loop {
+            let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
+            let claimed =
+                volumes.into_iter().chain(binds).find(|it| it.name == *name && it.claimed);
+            if claimed.is_some() || start.elapsed() > CLAIM_WAIT_MAX {
+                break claimed;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        let Some(holder) = holder else {
+            ctx.print_error(&format!("WARNING: {name} has no standby, because no task has claimed it: deploy again once a service writes to it"))?;
+            continue;
+        };
+        // The scheduler may have put the data itself on the node that the file names.
+        if [&holder.node_id, &holder.node_name].contains(&&request.node) {
+            request.node.clear();
+        }
+        ctx.print_line(&format!(
+            "{} standby of {name}",
+            if existing.is_empty() { "Creating" } else { "Updating" }
+        ))?;
+        ctx.client.post(PATH, &request).map_err(|error| {
+            plain(format!("{error}\nThe services are deployed. Fix the cause, and deploy again."))
+        })?;
+    }
+    Ok(())
+}
