@@ -52,6 +52,10 @@ impl ReferenceState {
         };
         let placed = before.task(task.id).is_some_and(|it| it.node.is_some());
         let Some(service) = self.store.service(task.service).filter(|_| !placed) else { return };
+        // A recovered store also adopts tasks of unknown specs from returning nodes.
+        if task.spec_version != service.spec_version {
+            return;
+        }
         let is_replaced = |other: &&Arc<Task>| {
             let same = other.id != task.id && slot_key(service, other) == slot_key(service, task);
             let current = other.spec_version == service.spec_version;

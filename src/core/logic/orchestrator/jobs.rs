@@ -13,6 +13,7 @@ use super::{global, nodes, restart};
 use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Wall};
+use crate::model::compose_labels::is_compose;
 use crate::model::service::{JobStatus, Mode, RestartCondition, Service};
 use crate::model::task::{Task, TaskState};
 
@@ -56,7 +57,13 @@ pub(super) fn reconcile_replicated(tx: &mut Transaction<'_>, max_concurrent: u64
     let mut active = 0;
     let mut started = BTreeSet::new();
     for (key, ids) in &slots.occupied {
-        if current_run_tasks(tx, ids).next().is_none() {
+        // An older store stops a task that its node no longer has, without knowing its result.
+        let is_interrupted = |last: &Task| {
+            last.status.state == TaskState::Shutdown
+                && was_stopped(tx, ids)
+                && !is_compose(&tx.service().spec.labels)
+        };
+        if current_run_tasks(tx, ids).next_back().is_none_or(is_interrupted) {
             continue;
         }
         started.insert(*key);
