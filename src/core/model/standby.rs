@@ -170,7 +170,7 @@ pub struct Round {
 /// The source's report on a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// The source's wall clock at the start, in microseconds.
+    /// The copy has the last write of each file whose ctime, in microseconds, is older.
     pub source_clock: u64,
     /// The copy has every write up to this long after the start.
     pub captured_after: Span,

@@ -29,7 +29,7 @@ use crate::host::os::tree::remove_tree;
 use crate::model::encoding::wire::Kind;
 use crate::model::restore_point::{self, Point, Reason};
 use crate::model::service::Labels;
-use crate::model::standby::{Round, Summary};
+use crate::model::standby::{Round, Size, Summary};
 
 const STATE_VERSION: u16 = 1;
 
@@ -65,6 +65,7 @@ pub(crate) struct Memory {
     /// The token is void if the newest point or the names are no longer these.
     context: (Option<u64>, Vec<String>),
     source_clock: u64,
+    size: Size,
 }
 
 #[derive(Debug)]
@@ -122,6 +123,7 @@ impl Replica {
             && memory.context == (self.newest(), names.clone());
         if !is_known {
             self.prepare_comparison(&names)?;
+            memory.size = self.tree(&names).size()?;
         }
         let is_replaced = |(name, old): (&String, &Member)| {
             members.get(name).is_some_and(|new| new.copy != old.copy)
@@ -137,14 +139,7 @@ impl Replica {
         }
         let (tree, disk) = (self.tree(&names), File::open(&self.directory).map_err(self.failed())?);
         let space = || Space::unsized_copy(&disk, reserve);
-        let mut applier = Applier::new(&tree, space());
-        let summary = match self.open_log()? {
-            Some(log) => exchange::receive(
-                &mut Recorder::new(applier, LogWriter::open(log, space())?),
-                channel,
-            ),
-            None => exchange::receive(&mut applier, channel),
-        }?;
+        let summary = self.apply(&tree, &space, &mut memory.size, channel)?;
         if let Some(summary) = summary {
             let before = self.state.clone();
             (self.state.id, self.state.holder, self.state.members) =
@@ -163,6 +158,28 @@ impl Replica {
         }
         (memory.token, memory.context) = (begin.next_token, (self.newest(), names));
         channel.send(&Message::Accept)
+    }
+
+    /// Writes the changes of a round, and keeps `size` up to date.
+    fn apply<'a>(
+        &self,
+        tree: &Tree,
+        space: &dyn Fn() -> Space<'a>,
+        size: &mut Size,
+        channel: &mut Channel<'_>,
+    ) -> Result<Option<Summary>, PassError> {
+        let mut applier = Applier::new(tree, space());
+        let Some(log) = self.open_log()? else {
+            return Ok(exchange::receive(&mut applier, channel)?.inspect(|it| *size = it.size));
+        };
+        let summary = exchange::receive(
+            &mut Recorder::new(applier, LogWriter::open(log, space())?, size),
+            channel,
+        )?;
+        if summary.is_some_and(|it| it.size != *size) {
+            return Err(PassError::Failed("the standby copy has lost files".to_owned()));
+        }
+        Ok(summary)
     }
 
     /// Undoes an unfinished round. Fails unless the files are then those of the newest point.

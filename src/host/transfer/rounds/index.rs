@@ -25,6 +25,8 @@ pub(crate) struct Index {
     pub(super) roots: Vec<Entry>,
     /// The copy has the last write of every file that is older than this time on the source.
     pub(super) source_clock: u64,
+    /// How long a write may be in progress, in microseconds.
+    pub(crate) write_time: u64,
     pub(super) clock_offset: i128,
     /// Seeds the stamps, so that a step of the clock invalidates them.
     pub(super) clock_steps: u64,
@@ -50,7 +52,7 @@ pub(crate) type Block = (u32, [u8; 8]);
 impl Index {
     /// The index of an empty copy.
     pub(crate) fn new() -> Result<Self, PassError> {
-        Ok(Self { seed: random()?, ..Self::default() })
+        Ok(Self { seed: random()?, write_time: super::stamp::DIRECT_WRITE_MAX, ..Self::default() })
     }
 
     pub(super) fn send(&self, channel: &mut Channel<'_>) -> Result<(), PassError> {

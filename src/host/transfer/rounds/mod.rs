@@ -82,7 +82,10 @@ impl Source<'_> {
         sink: &mut dyn Sink,
     ) -> Result<Summary, RoundError> {
         let (start, mut previous) = (Instant::now(), u64::MAX);
-        let mut summary = Summary { source_clock: stamp::now(), ..Summary::default() };
+        let mut summary = Summary {
+            source_clock: stamp::now().saturating_sub(index.write_time),
+            ..Summary::default()
+        };
         for _ in 0..PASSES_MAX {
             summary.captured_after = elapsed(start);
             let pass = scan(self.tree, index, sink, None)?;

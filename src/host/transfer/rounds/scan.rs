@@ -170,6 +170,9 @@ impl Scanner<'_> {
                     FileKind::Regular { .. } => FileKind::Regular { size: status.size },
                     kind => kind,
                 };
+                let is_written = !stat.is_file()
+                    || status.stamp(now.saturating_sub(self.index.write_time), 0).is_some();
+                let stamp = stamp.filter(|_| is_written);
                 self.update(&file, kind, &status, stamp, entry)?;
             }
             self.visit_children(&file, entry, depth)?;

@@ -5,7 +5,8 @@
 //!
 //! - Its ctime is older than the granularity of timestamps.
 //! - Its dirty pages are written, because only a store to a clean mapped page updates the ctime.
-//! - No write is in progress, because the kernel updates the ctime before the data.
+//! - No write is in progress, because the kernel updates the ctime before the data. Nothing
+//!   waits for a direct write, so the ctime must also be older than [`DIRECT_WRITE_MAX`].
 //! - Its file system is known to behave in this way. On others, each pass reads every file.
 
 use std::fs::File;
@@ -27,6 +28,9 @@ const RELIABLE_FILE_SYSTEMS: [i128; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2
 const GRANULARITY_FINE: i128 = 25_000;
 const GRANULARITY_COARSE: i128 = 1_100_000;
 
+/// In microseconds. Only the full comparison finds a file's last write if it takes longer.
+pub(super) const DIRECT_WRITE_MAX: u64 = 2_000_000;
+
 /// The kernel's wall clock in microseconds.
 pub(super) fn now() -> u64 {
     let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -35,7 +39,9 @@ pub(super) fn now() -> u64 {
 
 /// Changes when the wall clock steps. A ctime may then occur a second time.
 pub(super) fn clock_offset() -> i128 {
-    i128::from(now()) - clock::since_boot().as_micros().cast_signed()
+    // A preemption between the two readings only lowers the result.
+    let read = || i128::from(now()) - clock::since_boot().as_micros().cast_signed();
+    read().max(read()).max(read())
 }
 
 pub(super) const fn has_stepped(offset: i128, previous: i128) -> bool {

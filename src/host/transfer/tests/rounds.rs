@@ -66,6 +66,7 @@ impl Pair {
 
     fn round_with(&mut self, while_paused: WhilePaused<'_>) -> Result<(), PassError> {
         self.seconds += 20;
+        self.index.write_time = 0;
         let round = Round {
             holder: NodeId::new(1),
             started: Wall(self.seconds * 1_000_000),
@@ -279,7 +280,8 @@ fn a_damaged_log_or_copy_is_refused_and_the_next_comparison_repairs_the_copy() {
     assert!(rewound.unwrap_err().to_string().contains("is missing or damaged"));
     fs::remove_file(pair.copied("db")).unwrap();
     assert!(replica.require_complete().unwrap_err().to_string().contains("is damaged"));
-    pair.memory = Memory::default();
+    File::open(pair.trees.source.join("db")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(pair.round().unwrap_err().to_string().contains("has lost files"));
     pair.round().unwrap();
     assert_eq!(pair.replica().require_complete().unwrap().number, 1, "the history is dropped");
 }

@@ -139,14 +139,23 @@ impl Location {
         scheduler_error: &str,
     ) -> String {
         let description = &self.description;
+        let has_standby = |name: &&String| tx.standbys().iter().any(|it| it.covers(name));
+        let promote = self
+            .name
+            .as_ref()
+            .filter(has_standby)
+            .map(|name| format!(": 'skep volume promote {name}' uses its standby"));
         let Some(node) = tx.store.node(self.nodes[0]) else {
             let remedy = self.name.as_ref().map(|name| {
                 format!(": once a node has the data, run 'skep volume release --to NODE {name}'")
             });
-            return format!("{description}, which was removed{}", remedy.unwrap_or_default());
+            return format!(
+                "{description}, which was removed{}",
+                promote.or(remedy).unwrap_or_default()
+            );
         };
         let reason = match (tx.node_state(node.id), node.spec.availability) {
-            (NodeState::Down, _) => "is down",
+            (NodeState::Down, _) => &format!("is down{}", promote.unwrap_or_default()),
             (_, Availability::Drain) => "is drained",
             (_, Availability::Pause) => "is paused",
             (NodeState::Unknown, _) => "is not connected",

@@ -181,16 +181,19 @@ impl Volumes {
         Ok(remove_tree(&self.move_to_trash(&directory)?)?)
     }
 
-    /// Opens a copy for work other than a round. That work undoes a suspended round.
-    fn take_replica(&self, directory: PathBuf) -> Result<Replica, PassError> {
+    /// Opens a copy at its newest point. If that changes the copy or fails, the next round compares
+    /// all files.
+    fn complete_replica(&self, directory: PathBuf) -> Result<Replica, PassError> {
         let replica = Replica::open(directory)?;
-        if replica.has_unfinished_round() {
+        let (was_unfinished, result) =
+            (replica.has_unfinished_round(), replica.require_complete().map(drop));
+        if was_unfinished || result.is_err() {
             self.standbys
                 .received
                 .lock()
                 .retain(|name, _| self.replica_dir(name) != replica.directory);
         }
-        Ok(replica)
+        result.map(|()| replica)
     }
 
     fn replica_dir(&self, name: &str) -> PathBuf {

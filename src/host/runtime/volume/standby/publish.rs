@@ -23,12 +23,11 @@ use crate::model::volume_copy::Stamp;
 impl Runtime {
     /// Fails unless this node can publish a complete round of the standby.
     pub(super) fn check_copy(&self, request: &NodeRequest) -> Result<Replica, PassError> {
-        let replica = self.volumes.take_replica(self.volumes.replica_dir(&request.name))?;
-        let point = replica.require_complete()?;
+        let replica = self.volumes.complete_replica(self.volumes.replica_dir(&request.name))?;
         super::check_writable(&replica.directory)?;
         self.check_unused(&request.data)?;
         for name in &request.data {
-            if replica.state.id != request.id || !point.data.contains(name) {
+            if replica.state.id != request.id || !replica.state.members.contains_key(name) {
                 return Err(PassError::Failed(format!(
                     "this standby has no complete copy of {}",
                     describe(name)

@@ -145,9 +145,8 @@ impl Volumes {
         })?;
         let subject = turn_name(&directory);
         let _turn = self.transfers.wait_for_turn(&subject)?;
-        let (replica, staged) = (self.take_replica(directory)?, self.trash_path());
+        let (replica, staged) = (self.complete_replica(directory)?, self.trash_path());
         let restore = || {
-            replica.require_complete()?;
             let (point, mut data) = (replica.point(number)?, staged.join(DATA_DIR));
             create_dir(&staged, 0o700)?;
             if replica.member_dir(name).join(DATA_DIR).is_file() {

@@ -49,6 +49,9 @@ impl Session<'_> {
             spool_dir: &self.volumes.root,
         };
         let mut index = index.map_or_else(Index::new, Ok)?;
+        if is_final {
+            index.write_time = 0;
+        }
         let mut round = |index: &mut Index| exchange::send(source, index, channel, &|| Ok(()));
         let summary = round(&mut index)?;
         if !is_final {

@@ -11,6 +11,7 @@ use crate::host::transfer::rounds::apply::is_kept;
 use crate::host::transfer::rounds::blocks::{self, Content};
 use crate::host::transfer::rounds::{Applier, Change, Sink, tree};
 use crate::host::transfer::{FrameReader, Message, PassError, write_frame};
+use crate::model::standby::Size;
 
 /// A batch ends at this size, and costs two syncs.
 const BATCH_BYTES_MAX: usize = if cfg!(test) { 100 << 10 } else { 4 << 20 };
@@ -24,10 +25,12 @@ pub(crate) struct Recorder<'a> {
     path: Vec<u8>,
     content: Option<Content>,
     buffer: ChunkBuffer,
+    /// What the copy should have after these changes. It reveals a file that was missing before.
+    size: &'a mut Size,
 }
 
 impl<'a> Recorder<'a> {
-    pub(crate) fn new(applier: Applier<'a>, log: LogWriter<'a>) -> Self {
+    pub(crate) fn new(applier: Applier<'a>, log: LogWriter<'a>, size: &'a mut Size) -> Self {
         Self {
             applier,
             log,
@@ -35,6 +38,7 @@ impl<'a> Recorder<'a> {
             path: Vec::new(),
             content: None,
             buffer: ChunkBuffer::default(),
+            size,
         }
     }
 
@@ -42,11 +46,16 @@ impl<'a> Recorder<'a> {
     fn save_path(&mut self, path: &[u8], new: Option<&FileKind>) -> Result<(), PassError> {
         let tree = self.applier.tree;
         self.content = None;
+        self.size.files = self.size.files.wrapping_add(new.is_some().into());
+        if let Some(FileKind::Regular { size }) = new {
+            self.size.bytes = self.size.bytes.wrapping_add(*size);
+        }
         let Some((file, stat)) = tree.open(path)? else {
             return self.log.write(Change::Remove { path: path.to_vec() }, &[]);
         };
         let kept = new.map_or(Ok(false), |kind| is_kept(&file, &stat, kind));
         if kept.map_err(|error| tree.error("read", path, &error))? {
+            self.subtract(&stat);
             self.save_header(path, &file, &stat)?;
             return match new {
                 Some(FileKind::Regular { size }) if *size < stat.len() => {
@@ -56,11 +65,17 @@ impl<'a> Recorder<'a> {
             };
         }
         tree.visit(path, &mut |path, file, stat| {
+            self.subtract(stat);
             self.save_header(path, file, stat)?;
             self.save_blocks(0..u32::MAX)
         })?;
         self.content = None;
         Ok(())
+    }
+
+    fn subtract(&mut self, stat: &fs::Metadata) {
+        self.size.files = self.size.files.wrapping_sub(1);
+        self.size.bytes = self.size.bytes.wrapping_sub(if stat.is_file() { stat.len() } else { 0 });
     }
 
     fn save_header(
