@@ -20,6 +20,7 @@
 //! every task on the holder has stopped or lost its lease. After a restart, a node starts no task on
 //! data with a standby until a leader has confirmed the claim.
 
+mod health;
 pub mod io;
 pub(crate) mod plan;
 mod rounds;

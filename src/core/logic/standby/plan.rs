@@ -25,8 +25,12 @@ pub(crate) struct Plan {
     pub(crate) promotion_problem: Option<String>,
     /// A service with a task on the holder that may be running.
     pub(crate) running: Option<String>,
-    /// The same, for a task without a lease.
+    /// The same for a task without a lease, also if only its worker may still restart it.
     pub(crate) unfenced: Option<String>,
+    /// A service that writes to one of the holder's volumes, and does not follow the claims.
+    unpinned: Option<String>,
+    /// The holder reports the copies that the claims name.
+    pub(crate) is_reported: bool,
 }
 
 impl Plan {
@@ -44,24 +48,36 @@ impl Plan {
         let image = |it: &Service| it.spec.task.container.image.clone();
         let lasting = services.iter().filter(|it| !it.spec.task.container.options.await_attach);
         images.extend(lasting.map(|it| (it.spec.name.to_string(), image(it))));
-        let live = || {
-            let tasks = store.tasks_of_node(holder).filter(|it| it.is_assigned());
-            let may_run =
-                tasks.filter(|it| !it.status.state.is_terminal() || it.may_start(it.status.state));
-            may_run.filter(|it| uses(store.service(it.service).map(AsRef::as_ref), it, record))
+        let assigned = store.tasks_of_node(holder).map(AsRef::as_ref).filter(|it| it.is_assigned());
+        let (users, others): (Vec<&Task>, Vec<&Task>) =
+            assigned.partition(|it| uses(store.service(it.service).map(AsRef::as_ref), it, record));
+        let may_run = |it: &Task| !it.status.state.is_terminal() || it.may_start(it.status.state);
+        // Until a task's addresses are free, a disconnected worker could restart it.
+        let is_unfenced =
+            |it: &Task| !it.stops_on_disconnect() && (may_run(it) || !it.addresses.is_empty());
+        let writes = |task: &Task| {
+            named_mounts(&task.spec).any(|it| it.is_writable() && data.contains(&it.name_for(task)))
         };
+        let is_unpinned = |task: &Task| {
+            may_run(task) && writes(task) && services.iter().all(|it| it.id != task.service)
+        };
+        let service_with = |tasks: &[&Task], matches: &dyn Fn(&Task) -> bool| {
+            tasks.iter().find(|it| matches(it)).map(|it| it.service_name.to_string())
+        };
+        let damage = damage(store, holder, &data);
         let busy = conflict(store, record, holder);
         Self {
             images: services.iter().map(|it| image(it)).collect(),
+            is_reported: damage.is_none(),
             round_problem: busy
                 .clone()
-                .or_else(|| check_source(store, holder, &data, &services).err()),
+                .or_else(|| check_source(store, holder, &data, &services).err())
+                .or(damage),
             promotion_problem: busy
                 .or_else(|| check_target(store, record.node, &data, &services).err()),
-            running: live().next().map(|it| it.service_name.to_string()),
-            unfenced: live()
-                .find(|it| !it.stops_on_disconnect())
-                .map(|it| it.service_name.to_string()),
+            running: service_with(&users, &may_run),
+            unfenced: service_with(&users, &is_unfenced),
+            unpinned: service_with(&others, &is_unpinned),
             wanted: Copied { holder, data, images, freshness: record.copied.freshness },
         }
     }
@@ -71,14 +87,23 @@ impl Plan {
         if record.copied.freshness != Freshness::Current {
             return Some("the copy is too old".to_owned());
         }
-        if let Some(name) = self.wanted.data.iter().find(|it| !record.copied.data.contains(it)) {
-            return Some(format!("{} is not copied yet", describe(name)));
-        }
         let unfenced = self
             .unfenced
             .as_ref()
             .map(|it| format!("service {it} has yet to restart with a lease"));
-        unfenced.or_else(|| self.promotion_problem.clone())
+        self.group_problem(record).or(unfenced).or_else(|| self.promotion_problem.clone())
+    }
+
+    /// Why a promotion or a restore would leave out a volume or a writer.
+    pub(crate) fn group_problem(&self, record: &Standby) -> Option<String> {
+        if let Some(name) = self.wanted.data.iter().find(|it| !record.copied.data.contains(it)) {
+            return Some(format!("{} is not copied yet", describe(name)));
+        }
+        let service = self.unpinned.as_ref()?;
+        Some(format!(
+            "service {service} writes to a separate volume on each node that it runs on: give it \
+             one replica, or a read-only mount"
+        ))
     }
 }
 
@@ -182,13 +207,14 @@ fn check_source(
             mount.name
         ));
     }
-    // An older or empty copy on the holder must not replace the standby's.
-    let nodes = || store.nodes().map(AsRef::as_ref);
-    let damaged =
-        data.iter().find_map(|name| copy_problem(name, &store.volume(name), node, nodes()));
-    damaged.map_or(Ok(()), |problem| {
-        Err(format!("{problem}. 'skep volume promote' uses the standby instead"))
-    })
+    Ok(())
+}
+
+/// Describes an older or missing copy on the holder, which must not replace the standby's.
+fn damage(store: &Store, holder: NodeId, data: &[String]) -> Option<String> {
+    let (node, nodes) = (store.node(holder)?, || store.nodes().map(AsRef::as_ref));
+    let problem = data.iter().find_map(|it| copy_problem(it, &store.volume(it), node, nodes()))?;
+    Some(format!("{problem}. 'skep volume promote' uses the standby instead"))
 }
 
 fn check_target(

@@ -12,6 +12,10 @@ use crate::model::standby::{Copied, Freshness, NodeAction, Round, Standby, Summa
 /// The delay after a failed round. It doubles up to the interval.
 const RETRY_DELAY: Span = Span::from_secs(2);
 
+/// A new leader does not know the age of a copy. It records the copy as behind unless a round ends
+/// within this time, so that an election does not renew the whole maximum age.
+const FIRST_ROUND_TIMEOUT: Span = Span::from_secs(15);
+
 /// How long an image update waits for its restore point.
 const UPDATE_DELAY_MAX: Span = Span::from_secs(120);
 
@@ -134,7 +138,9 @@ impl Rounds {
         cx: &mut Context<'_>,
     ) -> Copied {
         let mut copied = self.last.as_ref().map_or(&record.copied, |it| &it.0).clone();
-        let limit = self.copied_at + record.settings.max_age();
+        let max_age = record.settings.max_age();
+        let allowed = if self.last.is_some() { max_age } else { max_age.min(FIRST_ROUND_TIMEOUT) };
+        let limit = self.copied_at + allowed;
         let is_old = failed_since.map_or_else(|| cx.is_due(limit), |since| since >= limit);
         copied.freshness = match (&self.last, record.copied.freshness) {
             (None, Freshness::Incomplete) => Freshness::Incomplete,

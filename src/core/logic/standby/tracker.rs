@@ -1,6 +1,7 @@
 //! Runs the phases of one standby, and decides when it takes over.
 
 use super::Context;
+use super::health::Health;
 use super::io::{Action, Operation, Output, Status};
 use super::plan::{Plan, node_name};
 use super::rounds::Rounds;
@@ -22,6 +23,9 @@ const RETRY_DELAY: Span = Span::from_secs(1);
 const OUTAGE_MAX: Span = Span::from_secs(30);
 const STOP_TIMEOUT: Span = Span::from_secs(600);
 
+/// How long `Publishing` waits for the node to report its new volumes.
+const REPORT_TIMEOUT: Span = Span::from_secs(30);
+
 /// The delay before a failover is tried again.
 const FAILOVER_RETRY_DELAY: Span = Span::from_secs(60);
 
@@ -34,14 +38,16 @@ pub(super) struct Tracker {
     job: Vec<Operation>,
     /// The first of them has started.
     is_running: bool,
+    /// A round of the previous phase is still running. Its result is ignored.
+    has_earlier_round: bool,
     is_proposing: bool,
     retry_at: Time,
     phase_since: Time,
     /// Since when `Stopping` has made no progress.
     stalled_since: Option<Time>,
-    /// Since when the holder has not been connected, and since when its disk has been read-only.
-    absent_since: Option<Time>,
-    read_only: Option<(Time, String)>,
+    /// When the job of `Publishing` succeeded.
+    published_at: Option<Time>,
+    health: Health,
     /// Why no job can start, or why the last one of a phase other than `Copying` failed.
     waiting: Option<String>,
 }
@@ -54,12 +60,13 @@ impl Tracker {
             rounds: Rounds::new(now),
             job: Vec::new(),
             is_running: false,
+            has_earlier_round: false,
             is_proposing: false,
             retry_at: now,
             phase_since: now,
             stalled_since: None,
-            absent_since: None,
-            read_only: None,
+            published_at: None,
+            health: Health::default(),
             waiting: None,
         }
     }
@@ -77,7 +84,8 @@ impl Tracker {
             record.phase == Phase::Copying && (has_moved || plan.round_problem.is_some());
         // A round that was interrupted would make the last one read everything while tasks are down.
         let keeps_round = matches!(record.phase, Phase::Stopping(_))
-            && self.absent_since.is_none()
+            && self.is_running
+            && self.health.absent_since.is_none()
             && self.job.first().is_some_and(|it| matches!(it.action, Action::Round(_)));
         if record.step != self.record.step {
             self.is_running &= !keeps_round;
@@ -85,9 +93,10 @@ impl Tracker {
         }
         if record.step != self.record.step || must_stop {
             self.cancel(out);
+            self.has_earlier_round = keeps_round;
         }
         if has_moved {
-            (self.absent_since, self.read_only) = (None, None);
+            self.health = Health::default();
         }
         if has_moved || (record.step, record.settings) != (self.record.step, self.record.settings) {
             self.rounds.due = now;
@@ -97,13 +106,14 @@ impl Tracker {
 
     pub(super) fn cancel(&mut self, out: &mut Vec<Output>) {
         self.job.clear();
-        out.extend(std::mem::take(&mut self.is_running).then_some(Output::Cancel(self.record.id)));
+        let has_operation =
+            std::mem::take(&mut self.is_running) | std::mem::take(&mut self.has_earlier_round);
+        out.extend(has_operation.then_some(Output::Cancel(self.record.id)));
     }
 
     /// Returns whether it has started an operation.
     pub(super) fn step(&mut self, may_start: bool, cx: &mut Context<'_>) -> bool {
-        let is_absent = absence(self.plan.wanted.holder, cx).is_some();
-        self.absent_since = is_absent.then(|| self.absent_since.unwrap_or(cx.now.mono));
+        self.health.set_absent(cx.now.mono, absence(self.plan.wanted.holder, cx).is_some());
         if self.is_proposing || !cx.is_due(self.retry_at) {
             return false;
         }
@@ -138,15 +148,13 @@ impl Tracker {
         let Standby { id, step, node, settings, .. } = self.record;
         let absent = || absence(self.plan.wanted.holder, cx).or_else(|| absence(node, cx));
         self.waiting = self.plan.round_problem.clone().or_else(absent);
-        let read_only_since = self.read_only.as_ref().map(|it| it.0);
-        let failed_since = self.absent_since.into_iter().chain(read_only_since).min();
+        let failed_since = self.health.failed_since();
         let copied =
             self.rounds.copied(&self.record, &self.plan, failed_since, self.waiting.is_some(), cx);
         if copied != self.record.copied {
             return self.propose(StandbyCommand::Update { step, copied }, cx);
         }
-        if let (Some(since), Some(delay)) = (failed_since, settings.failover_after)
-            && cx.is_due(since + delay)
+        if settings.failover_after.is_some_and(|delay| self.health.has_failed_for(delay, cx))
             && (self.record.error.is_empty() || cx.is_due(self.phase_since + FAILOVER_RETRY_DELAY))
             && absence(node, cx).or_else(|| self.plan.failover_problem(&self.record)).is_none()
         {
@@ -157,8 +165,7 @@ impl Tracker {
     fn next_job(&mut self, cx: &mut Context<'_>) -> Vec<Action> {
         let Standby { step, node, .. } = self.record;
         let (node, action) = match self.record.phase {
-            Phase::Copying if self.waiting.is_some() => return Vec::new(),
-            Phase::Copying => return self.rounds.next_job(&self.record, &self.plan, cx),
+            Phase::Copying => return self.copy_job(cx),
             Phase::Stopping(goal) => return self.last_round(goal, cx),
             Phase::Publishing => (node, Action::OnStandby(NodeAction::Publish)),
             Phase::Restoring => {
@@ -166,12 +173,31 @@ impl Tracker {
             }
             Phase::Removing => (node, Action::OnStandby(NodeAction::Discard)),
         };
-        let Some(error) = absence(node, cx) else { return vec![action] };
-        self.waiting = Some(error.clone());
+        let Some(error) = absence(node, cx) else {
+            let Some(since) = self.published_at else { return vec![action] };
+            // Before the report, tasks would tell the user that their data is missing.
+            if self.plan.is_reported || cx.is_due(since + REPORT_TIMEOUT) {
+                self.propose(StandbyCommand::Advance { step }, cx);
+            }
+            return Vec::new();
+        };
+        (self.waiting, self.published_at) = (Some(error.clone()), None);
         if cx.leader.store().node(node).is_none() {
             self.propose(StandbyCommand::Abort { step, error }, cx);
         }
         Vec::new()
+    }
+
+    /// The job of `Copying`.
+    fn copy_job(&mut self, cx: &mut Context<'_>) -> Vec<Action> {
+        let mut job = match self.waiting {
+            None => self.rounds.next_job(&self.record, &self.plan, cx),
+            Some(_) => Vec::new(),
+        };
+        if job.is_empty() && self.health.take_recheck(cx) {
+            job.push(Action::OnHolder(NodeAction::CheckDisk));
+        }
+        job
     }
 
     /// The job of `Stopping`. Empty while a task may still write.
@@ -190,13 +216,14 @@ impl Tracker {
             self.stall(error, cx);
             return Vec::new();
         }
-        if let Some(since) = self.absent_since {
+        let unfenced = self.plan.unfenced.as_ref().filter(|_| goal != Goal::Promotion);
+        if let Some(since) = self.health.absent_since.filter(|_| unfenced.is_none()) {
             self.waiting = Some("the leases of the tasks have yet to expire".to_owned());
             let contact = cx.leader.last_contact(holder).unwrap_or(since);
             if !cx.is_due(contact + LEASE + LEASE_MARGIN) {
                 return Vec::new();
             }
-        } else if let Some(service) = &self.plan.running {
+        } else if let Some(service) = self.plan.running.as_ref().or(unfenced) {
             self.waiting = Some(format!("service {service} is stopping"));
             if cx.is_due(self.phase_since + STOP_TIMEOUT) {
                 let error = format!("service {service} did not stop in time");
@@ -217,6 +244,7 @@ impl Tracker {
 
     /// Ignores the result of a cancelled operation.
     pub(super) fn finish(&mut self, result: &Result<Summary, Failure>, cx: &mut Context<'_>) {
+        self.has_earlier_round = false;
         if !std::mem::take(&mut self.is_running) {
             return;
         }
@@ -225,8 +253,7 @@ impl Tracker {
         let mut result = result.clone().map_err(|failure| failure.describe(cx.leader));
         match self.job.remove(0).action {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
-                let since = self.read_only.as_ref().map_or(now, |it| it.0);
-                self.read_only = result.clone().err().map(|error| (since, error));
+                self.health.set_disk_error(now, result.clone().err());
             }
             Action::Prefetch(image) => self.rounds.end_fetch(now, image, result.clone().err()),
             Action::Round(_) => {
@@ -239,6 +266,7 @@ impl Tracker {
         }
         match (self.record.phase, result) {
             (Phase::Copying, _) => {}
+            (Phase::Publishing, Ok(_)) => self.published_at = Some(now),
             (_, Ok(_)) if self.job.is_empty() => self.propose(StandbyCommand::Advance { step }, cx),
             (_, Ok(_)) => {}
             (phase, Err(error)) => {
@@ -246,6 +274,9 @@ impl Tracker {
                 self.retry_at = now + RETRY_DELAY;
                 match phase {
                     Phase::Stopping(_) | Phase::Restoring if is_refused => {
+                        self.propose(StandbyCommand::Abort { step, error }, cx)
+                    }
+                    Phase::Publishing if is_refused && self.record.error.is_empty() => {
                         self.propose(StandbyCommand::Abort { step, error }, cx)
                     }
                     Phase::Stopping(_) => self.stall(error, cx),
@@ -265,7 +296,7 @@ impl Tracker {
     }
 
     pub(super) fn status(&self, now: Time) -> Status {
-        let read_only = self.read_only.as_ref().map(|it| it.1.clone());
+        let read_only = self.health.disk_error();
         let mut problems =
             Vec::from_iter(self.waiting.clone().or_else(|| self.rounds.error()).or(read_only));
         let can_copy = problems.is_empty();
@@ -308,7 +339,7 @@ impl Tracker {
                 log::warn!("{name:?} fails over to {host}; writes since the last round may be lost")
             }
             StandbyCommand::Abort { error, .. } => log::warn!(
-                "the standby of {name:?} on {host} gives up {}: {error}",
+                "the standby of {name:?} on {host} has failed while {}: {error}",
                 self.record.state()
             ),
             _ => {}

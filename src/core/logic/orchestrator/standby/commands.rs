@@ -112,6 +112,10 @@ fn add(
 fn remove(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
     match record.phase {
         Phase::Restoring => Err("a restore is changing the files, and only the standby has a complete copy: wait for the restore, or promote the standby".to_owned()),
+        Phase::Publishing if record.error.is_empty() => Err(format!(
+            "the standby is being promoted, and services need its copy: wait for {}, or remove that node if it is lost",
+            node_name(tx.store, record.node)
+        )),
         // The claims name this copy, so its files stay.
         Phase::Publishing => {
             tx.set_standby(record.id, None);
@@ -123,10 +127,9 @@ fn remove(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
 
 fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<(), String> {
     let plan = Plan::of(tx.store, &record);
-    // A restore that its holder cannot finish must not get a last round.
-    let is_stranded = record.phase == Phase::Restoring
-        && goal == Goal::Promotion
-        && check_ready(tx, record.copied.holder).is_err();
+    // Even a connected holder may be unable to finish a restore. Its files may be a mixture, so it
+    // gets no last round.
+    let is_stranded = record.phase == Phase::Restoring && goal == Goal::Promotion;
     if record.phase != Phase::Copying && !is_stranded {
         return Err(format!("the standby is {}: see 'skep volume standby ls'", record.state()));
     }
@@ -136,12 +139,17 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
     check_ready(tx, record.node)?;
     let problem = match goal {
         Goal::Promotion => plan.promotion_problem,
+        Goal::Failover if record.settings.failover_after.is_none() => {
+            Some("automatic failover is off".to_owned())
+        }
         Goal::Failover => plan.failover_problem(&record),
         Goal::Switchover | Goal::Restore(_) => {
             check_ready(tx, plan.wanted.holder)?;
             check_updates(tx, &record).filter(|_| goal == Goal::Switchover).map_or(Ok(()), Err)?;
-            record.copied.data = plan.wanted.data;
-            plan.round_problem.or(plan.promotion_problem.filter(|_| goal == Goal::Switchover))
+            record.copied.data.clone_from(&plan.wanted.data);
+            plan.group_problem(&record)
+                .or(plan.round_problem)
+                .or(plan.promotion_problem.filter(|_| goal == Goal::Switchover))
         }
     };
     problem.map_or(Ok(()), Err)?;
@@ -166,6 +174,9 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
     match record.phase {
         Phase::Stopping(goal) => {
             let plan = Plan::of(tx.store, &record);
+            if let Some(problem) = plan.group_problem(&record).filter(|_| goal != Goal::Promotion) {
+                return abort(tx, record, problem);
+            }
             let has_lease =
                 tx.last_contact(holder).is_some_and(|it| tx.now.mono < it + LEASE + LEASE_MARGIN);
             let unfenced = plan.unfenced.filter(|_| goal != Goal::Promotion);
@@ -183,7 +194,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
         Phase::Publishing => {
             tx.set_standby(record.id, None);
             (record.id, record.copied.holder, record.node) = (next_step(tx), record.node, holder);
-            record.copied.freshness = Freshness::Incomplete;
+            (record.copied.freshness, record.error) = (Freshness::Incomplete, String::new());
             enter(tx, record, Phase::Copying)
         }
         Phase::Copying | Phase::Restoring | Phase::Removing => abort(tx, record, String::new()),
@@ -217,12 +228,18 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
 }
 
 fn abort(tx: &mut Transaction<'_>, record: Standby, mut error: String) -> Result<(), String> {
-    if matches!(record.phase, Phase::Removing | Phase::Publishing) {
-        tx.set_standby(record.id, None);
-        return Ok(());
-    }
     error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
-    enter(tx, Standby { error, ..record }, Phase::Copying)
+    match record.phase {
+        // The claims have switched, so the phase continues. The error lets the user end it.
+        Phase::Publishing if tx.store.node(record.node).is_some() => {
+            put(tx, Standby { error, ..record })
+        }
+        Phase::Publishing | Phase::Removing => {
+            tx.set_standby(record.id, None);
+            Ok(())
+        }
+        _ => enter(tx, Standby { error, ..record }, Phase::Copying),
+    }
 }
 
 fn check_ready(tx: &Transaction<'_>, node: NodeId) -> Result<(), String> {
