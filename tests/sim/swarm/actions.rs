@@ -46,7 +46,7 @@ impl World {
         }
         count(&mut self.counts, "late starts", u64::from(late));
         trace!(self.now, "{machine} did {} {task}: {outcome:?}", action_fail_point(action));
-        self.use_volume(machine, task, &outcome);
+        self.use_volumes(machine, task, &outcome);
         self.update_running(machine);
         if let Some(pid) = self.machines[machine].runtime.pid(task) {
             self.schedule_container_exit(machine, task, pid, action, behavior);

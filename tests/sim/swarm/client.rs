@@ -76,7 +76,7 @@ impl Client {
         Self { current: None, timer_generation: number * 1_000_000, hint: None, pause }
     }
 
-    /// The user of the scenario with accidents.
+    /// The user of the scenarios with accidents or standbys.
     pub(crate) const fn data_user() -> Self {
         Self { current: None, timer_generation: 0, hint: None, pause: Span::from_secs(4) }
     }

@@ -284,6 +284,9 @@ impl World {
         for node in self.reference.store.nodes() {
             text += &format!("node {} {:?}\n", node.id, node.spec);
         }
+        for standby in self.reference.store.standbys() {
+            text += &format!("{standby:?}\n");
+        }
         for service in self.reference.store.services() {
             let status = service.update_status.as_ref().map(|it| (it.state, &it.message));
             let image = &service.spec.task.container.image;

@@ -66,6 +66,8 @@ impl World {
             Event::MoveOperation(machine, incarnation, operation) => {
                 self.perform_move_operation(machine, incarnation, &operation)
             }
+            Event::StandbyCall(call) => self.continue_standby_call(call),
+            Event::StandbyTick => self.standby_tick(),
             Event::AccidentTick => self.accident_tick(),
             Event::Restart(machine) => {
                 if !self.machines[machine].is_up() && !self.must_stay_down(machine) {
@@ -135,6 +137,9 @@ impl World {
             MachineEvent::Renewed(credentials) => self.complete_renewal(machine, *credentials),
             MachineEvent::StorageJobDone => self.finish_storage_job(machine),
             MachineEvent::Move(input) => self.deliver_move_input(machine, *input),
+            MachineEvent::StandbyResult(id, result) => {
+                self.deliver_standby_result(machine, id, *result)
+            }
             MachineEvent::PersistClaims => self.persist_claims(machine),
             MachineEvent::Describe => self.send_description(machine),
             MachineEvent::LocalStateRequest(request) => self.report_local_state(machine, request),

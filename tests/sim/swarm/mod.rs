@@ -27,6 +27,7 @@ mod running;
 mod runtime;
 mod sessions;
 mod stale_store;
+pub(crate) mod standbys;
 mod storage;
 mod transfers;
 mod volume_disk;
@@ -44,6 +45,7 @@ use skep::logic::raft::io::{Message, Ticket, Write};
 use skep::logic::restore::ReturningNode;
 use skep::logic::volume_moves;
 use skep::logic::worker::io as wio;
+use skep::model::standby::Summary;
 
 use self::certificates::Credentials;
 use self::client::{Client, ResponseHistory};
@@ -68,6 +70,9 @@ const REBALANCE_PHASE_FACTOR: u64 = 4;
 
 /// The same with accidents, because a leader waits two minutes for a late node.
 const ACCIDENT_PHASE_FACTOR: u64 = 3;
+
+/// The same with standbys, because a failover needs a complete copy and a long outage.
+const STANDBY_PHASE_FACTOR: u64 = 2;
 
 /// Time limit for convergence after faults stop. Exceeds the longest back-off and the longest
 /// update.
@@ -137,6 +142,8 @@ pub(super) enum MachineEvent {
     StorageJobDone,
     PersistClaims,
     Move(Box<volume_moves::io::Input>),
+    /// The operation of this standby has ended.
+    StandbyResult(u64, Box<Result<Summary, volume_moves::io::Failure>>),
     /// The host's volumes may have changed.
     Describe,
     LocalStateRequest(local_state::LocalStateRequest),
@@ -165,6 +172,8 @@ pub(super) enum Event {
     AccidentTick,
     /// An operation that this process has started takes effect, even if the process has ended.
     MoveOperation(usize, u64, Box<volume_moves::io::Operation>),
+    StandbyCall(Box<standbys::operations::Call>),
+    StandbyTick,
     FreeDiskSpace(usize),
     RestoreDiskSpeed(usize),
 }
@@ -207,6 +216,7 @@ pub(crate) struct World {
     quorum_loss: QuorumLoss,
     volume_data: volumes::VolumeData,
     moves: moves::Moves,
+    standbys: standbys::Standbys,
     /// Numbers the copies of volumes, their writes and the definitions of services.
     last_serial: u64,
     data_history: data_history::DataHistory,
@@ -224,6 +234,8 @@ struct Scenario {
     volumes: bool,
     /// Volumes move between nodes.
     moves: bool,
+    /// Volumes have standby copies.
+    standbys: bool,
     /// Services have secrets, configs and registry credentials.
     files: bool,
     /// The CA is rotated often, by leaders whose clocks differ.
@@ -265,6 +277,11 @@ pub(crate) fn run_with_moves(options: &RunOptions) -> RunStats {
     run_with(options, Scenario { volumes: true, moves: true, ..Scenario::default() })
 }
 
+/// Runs one seed in which volumes have standby copies.
+pub(crate) fn run_with_standbys(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario { moves: true, standbys: true, ..Scenario::default() })
+}
+
 /// Runs one seed in which services use secrets, configs and registry credentials.
 pub(crate) fn run_with_files(options: &RunOptions) -> RunStats {
     run_with(options, Scenario { files: true, ..Scenario::default() })
@@ -300,7 +317,7 @@ impl World {
         let managers = if scenario.quorum_loss { managers.max(3) } else { managers };
         let managers = if scenario.store_accident.is_some() { 1 } else { managers };
         let workers = usize::try_from(rng.below(4)).unwrap();
-        let (managers, workers) = if scenario.accidents {
+        let (managers, workers) = if scenario.accidents || scenario.standbys {
             (managers.min(3), workers.max(2))
         } else {
             (managers, workers)
@@ -312,6 +329,7 @@ impl World {
             [usize::try_from(rng.below(4)).unwrap()];
         let times = if scenario.rebalance { REBALANCE_PHASE_FACTOR } else { 1 };
         let length = if scenario.accidents { ACCIDENT_PHASE_FACTOR } else { times };
+        let length = if scenario.standbys { STANDBY_PHASE_FACTOR } else { length };
         let (from, to) = (Span::from_secs(3), Span(FAULT_PHASE.0 * length));
         let faults = rng.below(40) * times;
         let plan_config =
@@ -319,11 +337,10 @@ impl World {
         let mut plan = plan(options.seed, &plan_config);
         fail_points::arm(&mut plan, machines);
         runner::set_planned_faults(plan.len());
-        let all = 0..machines;
         let machines: Vec<_> =
-            all.map(|n| Machine::new(n, n < managers, &mut rng, fsync)).collect();
+            (0..machines).map(|n| Machine::new(n, n < managers, &mut rng, fsync)).collect();
         let mut clients: Vec<_> = (0..1 + rng.below(2)).map(|n| Client::new(n, &mut rng)).collect();
-        if scenario.accidents {
+        if scenario.accidents || scenario.standbys {
             clients = vec![Client::data_user()];
         }
         let mut world = Self {
@@ -357,6 +374,7 @@ impl World {
             quorum_loss: QuorumLoss::default(),
             volume_data: volumes::VolumeData::default(),
             moves: moves::Moves::default(),
+            standbys: standbys::Standbys::default(),
             last_serial: 0,
             data_history: data_history::DataHistory::default(),
             accidents: accidents::Accidents::default(),
@@ -369,7 +387,9 @@ impl World {
     fn start(&mut self) {
         for machine in 0..self.machines.len() {
             self.machines[machine].feature_level = self.feature_level();
-            let may_join_late = !self.machines[machine].can_manage && !self.scenario.accidents;
+            let may_join_late = !(self.machines[machine].can_manage
+                || self.scenario.accidents
+                || self.scenario.standbys);
             if may_join_late && self.extra_rng.one_in(3) {
                 self.machines[machine].join_at = Time(self.extra_rng.below(self.fault_phase.0));
             }
@@ -388,6 +408,9 @@ impl World {
             self.accidents.store_accident = self.scenario.store_accident;
             self.schedule(Span::from_secs(5), Event::AccidentTick);
         }
+        if self.scenario.standbys {
+            self.schedule(standbys::TICK, Event::StandbyTick);
+        }
         for client in 0..self.clients.len() {
             self.schedule(Span::from_millis(500), Event::Client(client, 0));
         }
@@ -404,6 +427,7 @@ impl World {
                 && world.managers_are_sealed()
                 && world.workers_have_no_log()
         });
+        assert!(self.standbys_are_current(), "liveness_standbys_catch_up: {}", self.describe());
         assert!(self.is_converged(), "liveness_every_slot_runs: {}", self.describe());
         assert!(
             self.certificates_match_roles(),
@@ -493,6 +517,7 @@ impl World {
         self.check_trust();
         self.invariant_raft_members_stay_managers();
         self.track_published_moves();
+        self.track_standbys();
         self.track_releases();
     }
 

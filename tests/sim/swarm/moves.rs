@@ -128,11 +128,14 @@ impl World {
             Action::RemoveSource { .. } => vec![operation.from],
             Action::Abort { node, .. } => vec![node],
         };
-        nodes.into_iter().try_for_each(|node| {
-            let host = self.transfer_host(node)?;
-            let is_connected = self.net.can_reach(leader, host) && self.net.can_reach(host, leader);
-            (host == leader || is_connected).then_some(()).ok_or(Failure::Disconnected(node))
-        })
+        nodes.into_iter().try_for_each(|node| self.reach_node(leader, node).map(drop))
+    }
+
+    /// The node's host, if the leader can connect to it.
+    pub(super) fn reach_node(&self, leader: usize, node: NodeId) -> Result<usize, Failure> {
+        let host = self.transfer_host(node)?;
+        let is_connected = self.net.can_reach(leader, host) && self.net.can_reach(host, leader);
+        (host == leader || is_connected).then_some(host).ok_or(Failure::Disconnected(node))
     }
 
     /// Follows the committed moves.
@@ -148,6 +151,9 @@ impl World {
                 assert!(is_complete, "invariant_a_published_copy_is_complete: {current:?}");
                 self.volume_data.relocate(&current);
                 self.record_move(&current, !self.moves.resumed.contains(&current.id));
+                if self.scenario.standbys {
+                    self.record_moved_group(&current);
+                }
                 self.count("published volume moves");
             }
         }

@@ -130,6 +130,8 @@ impl World {
             Output::Security(SecurityOutput::RenewCertificate) => self.request_renewal(machine),
             Output::StartMoveOperation(operation) => self.start_move_operation(machine, operation),
             Output::CancelMoveOperation(id) => self.cancel_move_operation(machine, id),
+            Output::StartStandbyOperation(it) => self.start_standby_operation(machine, it),
+            Output::CancelStandbyOperation(id) => self.cancel_standby_operation(machine, id),
             Output::Stopped => {
                 let downtime = it.process.downtime.expect("the daemon is stopping");
                 self.crash(machine, false, downtime);

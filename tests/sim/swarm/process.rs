@@ -15,6 +15,7 @@ use skep::logic::worker_session::ShutdownReason;
 use skep::model::node::NodeDescription;
 use skep::model::protocol::peer::CertificateId;
 use skep::model::security::cluster_trust::ClusterTrust;
+use skep::model::standby::{Goal, StandbyCommand};
 
 use super::certificates::digest;
 use super::commands::Waiter;
@@ -191,6 +192,11 @@ impl World {
             Some(Queued::Manager(mio::Input::Command { request, command })) => {
                 if let Command::AddNode { id, .. } = command {
                     self.machines[machine].process.join_requests.insert(*id, *request);
+                }
+                if let Command::Standby(StandbyCommand::Begin { id, goal: Goal::Failover }) =
+                    command
+                {
+                    self.invariant_no_failover_before_the_delay(machine, node, *id);
                 }
                 if node.is_leader() {
                     self.record_submission(*request);

@@ -13,6 +13,7 @@ use skep::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store, St
 use skep::model::entry::Change;
 use skep::model::object::{Object, ObjectId};
 use skep::model::service::{Mode, PublishMode, Service, UpdateOrder};
+use skep::model::standby::{self, Standby};
 use skep::model::task::{Task, TaskState};
 use skep::model::volume::{self, VolumeRecord};
 use skep::model::volume_move::{self, VolumeMove};
@@ -48,6 +49,8 @@ pub(crate) struct ReferenceState {
     pub rebalance_enabled: bool,
     /// A disk or the store may have gone back, so services may be held or wait for their data.
     pub may_lose_data: bool,
+    /// The old and new versions of changed standbys, until their invariants take them.
+    pub standby_changes: Vec<(Standby, Standby)>,
     /// Change counter, used to skip repeated checks.
     pub change_count: u64,
 }
@@ -82,6 +85,9 @@ pub(super) fn format_entry(entry: &Entry) -> String {
         }
         Change::Put(Object::Resource(it)) if it.kind == volume_move::RESOURCE_KIND => {
             format!("{:?}", VolumeMove::decode(&it.payload).unwrap())
+        }
+        Change::Put(Object::Resource(it)) if it.kind == standby::RESOURCE_KIND => {
+            format!("{:?}", Standby::decode(&it.payload).unwrap())
         }
         Change::Put(object) => format!("put {:?}", object.id()),
         Change::Remove(id) => format!("remove {id:?}"),
@@ -195,6 +201,11 @@ impl ReferenceState {
                 }
                 Effect::Put(Stored::Cluster(cluster)) => {
                     self.rebalance_enabled |= cluster.rebalance
+                }
+                Effect::Put(Stored::Resource(it)) if it.kind == standby::RESOURCE_KIND => {
+                    let new = Standby::decode(&it.payload).unwrap();
+                    let old = before.standbys().into_iter().find(|old| old.id == new.id);
+                    self.standby_changes.extend(old.map(|old| (old, new)));
                 }
                 Effect::Put(_) | Effect::Remove(_) => {}
             }

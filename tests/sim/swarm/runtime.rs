@@ -14,7 +14,7 @@ use skep::model::protocol::delivery::Contents;
 use skep::model::task::Task;
 
 use super::volume_disk::VolumeDisk;
-use super::volumes::volume_of;
+use super::volumes::volumes_of;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Container {
@@ -60,8 +60,9 @@ pub(crate) struct SimRuntime {
 }
 
 fn check_claim(volumes: &mut VolumeDisk, task: &Task) -> Result<(), String> {
-    let Some(name) = volume_of(task) else { return Ok(()) };
-    volumes.check_claim(&name).map_err(|mismatch| mismatch.explain(&name, "this-node"))
+    volumes_of(task).try_for_each(|name| {
+        volumes.check_claim(&name).map_err(|mismatch| mismatch.explain(&name, "this-node"))
+    })
 }
 
 impl SimRuntime {
@@ -243,7 +244,7 @@ impl SimRuntime {
     pub(crate) fn uses_volume(&self, name: &str) -> bool {
         self.task_dirs.values().any(|dir| {
             matches!(dir.container, Container::Created | Container::Running { .. })
-                && volume_of(&dir.record.task).as_deref() == Some(name)
+                && volumes_of(&dir.record.task).any(|it| it == name)
         })
     }
 

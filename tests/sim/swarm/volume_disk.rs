@@ -5,6 +5,8 @@ use skep::base::collections::BTreeMap;
 use skep::model::volume::NodeVolume;
 use skep::model::volume_copy::{Claims, Mismatch, Stamp, record_removal};
 
+use super::standbys::hosts::{Replica, Restore};
+
 /// What one container wrote to a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DataWrite {
@@ -46,6 +48,11 @@ pub(crate) struct VolumeDisk {
     pub copies: BTreeMap<String, VolumeCopy>,
     /// With the ID of the move.
     pub transfers: BTreeMap<String, (u64, Transfer)>,
+    /// Both by the name of the standby.
+    pub replicas: BTreeMap<String, Replica>,
+    pub restores: BTreeMap<String, Restore>,
+    /// A leader has sent the claims since the daemon started.
+    are_claims_confirmed: bool,
     /// In the daemon's memory.
     current: ClaimsFile,
     persisted: ClaimsFile,
@@ -54,11 +61,12 @@ pub(crate) struct VolumeDisk {
 impl VolumeDisk {
     /// Reads the claims when the daemon starts.
     pub(crate) fn load_claims(&mut self) {
-        self.current = self.persisted.clone();
+        (self.current, self.are_claims_confirmed) = (self.persisted.clone(), false);
     }
 
     /// Replaces the claims in memory. Returns whether [`Self::persist_claims`] has work to do.
     pub(crate) fn set_claims(&mut self, claims: Claims) -> bool {
+        self.are_claims_confirmed = true;
         let previous = std::mem::replace(&mut self.current.claims, claims);
         !(previous.is_empty() && self.current.claims.is_empty())
     }
@@ -75,8 +83,16 @@ impl VolumeDisk {
         &self.persisted.claims
     }
 
+    /// Whether a standby may have taken the claim while the daemon was down.
+    pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
+        !self.are_claims_confirmed && self.current.claims.get(name).is_some_and(|it| it.has_standby)
+    }
+
     /// Fails unless the volume is unclaimed, or is the claimed copy.
     pub(crate) fn check_claim(&mut self, name: &str) -> Result<(), Mismatch> {
+        if self.is_unconfirmed(name) {
+            return Err(Mismatch::Unconfirmed);
+        }
         let found = self.refresh(name);
         self.current.claims.get(name).map_or(Ok(()), |it| it.check(found, &self.current.removed))
     }

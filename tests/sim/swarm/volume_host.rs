@@ -6,7 +6,7 @@ use skep::logic::worker::io::Outcome;
 use skep::model::volume_copy::{self, Claims};
 
 use super::volume_disk::{DataWrite, Transfer};
-use super::volumes::{definition_of, volume_of};
+use super::volumes::{definition_of, volumes_of};
 use super::{MachineEvent, World};
 use crate::trace::trace;
 
@@ -30,10 +30,23 @@ impl World {
         self.on_volumes_changed(machine);
     }
 
-    /// Creates the volume of a prepared task, and lets a started one write to it.
-    pub(super) fn use_volume(&mut self, machine: usize, task: TaskId, outcome: &Outcome) {
+    /// Creates the volumes of a prepared task, and lets a started one write to them.
+    pub(super) fn use_volumes(&mut self, machine: usize, task: TaskId, outcome: &Outcome) {
         let Some(dir) = self.machines[machine].runtime.task_dirs.get(&task) else { return };
-        let Some(name) = volume_of(&dir.record.task) else { return };
+        let names = Vec::from_iter(volumes_of(&dir.record.task));
+        let is_held =
+            names.iter().any(|it| self.machines[machine].runtime.volumes.is_unconfirmed(it));
+        if is_held && matches!(outcome, Outcome::AwaitsData { .. }) {
+            return self.count("tasks held after a restart");
+        }
+        names.into_iter().for_each(|name| self.use_volume(machine, task, name, outcome));
+        if self.scenario.standbys && matches!(outcome, Outcome::Started { .. }) {
+            self.start_writer(machine, task);
+        }
+    }
+
+    fn use_volume(&mut self, machine: usize, task: TaskId, name: String, outcome: &Outcome) {
+        let dir = &self.machines[machine].runtime.task_dirs[&task];
         let (definition, serial) = (definition_of(&dir.record.task.spec), self.next_serial());
         let volumes = &mut self.machines[machine].runtime.volumes;
         if let Outcome::AwaitsData { err } = outcome {
@@ -46,7 +59,9 @@ impl World {
                 *state = Transfer::Copying;
             }
             let write = DataWrite { serial, definition };
-            volumes.get_or_create(&name, serial).content.push(write);
+            if !self.scenario.standbys {
+                volumes.get_or_create(&name, serial).content.push(write);
+            }
             if self.scenario.accidents {
                 self.check_write(machine, task, &name, write);
             }

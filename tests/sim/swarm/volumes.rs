@@ -27,7 +27,7 @@ pub(super) struct VolumeData {
     /// By service name and volume name.
     nodes: BTreeMap<(String, String), NodeId>,
     /// Volumes that a client has released.
-    released: BTreeSet<String>,
+    pub released: BTreeSet<String>,
 }
 
 impl VolumeData {
@@ -97,8 +97,13 @@ fn template(mount: &Mount) -> &str {
     name
 }
 
+/// The task's first volume. Only the scenario with standbys has tasks with more.
 pub(super) fn volume_of(task: &Task) -> Option<String> {
-    Some(match template(task.spec.container.mounts.first()?) {
+    volumes_of(task).next()
+}
+
+pub(super) fn volumes_of(task: &Task) -> impl Iterator<Item = String> {
+    task.spec.container.mounts.iter().map(|mount| match template(mount) {
         PER_SLOT => format!("{}-{}", task.service_name, task.slot),
         name => name.to_owned(),
     })
@@ -123,9 +128,10 @@ impl World {
                 "invariant_one_task_of_a_slot_writes_a_volume: {service}.{} on {machine}",
                 task.slot
             );
-            // With accidents, `data_history` checks the copy itself.
-            let may_change_node =
-                self.scenario.accidents || self.volume_data.released.contains(&volume);
+            // `data_history` and `standbys` check the copy itself.
+            let may_change_node = self.scenario.accidents
+                || self.scenario.standbys
+                || self.volume_data.released.contains(&volume);
             if volume == PER_NODE || may_change_node {
                 continue;
             }

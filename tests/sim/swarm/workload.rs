@@ -60,6 +60,9 @@ impl World {
         if self.scenario.accidents {
             return self.data_command();
         }
+        if self.scenario.standbys {
+            return self.standby_command();
+        }
         if self.scenario.rotations {
             return self.rotation_command();
         }
@@ -370,7 +373,7 @@ impl World {
         if let Some(command) = self.retire_replaced_node() {
             return Some(command);
         }
-        if let Some(command) = self.release_lost_volume() {
+        if let Some(command) = self.standby_remedy().or_else(|| self.release_lost_volume()) {
             return Some(command);
         }
         let inactive = |node: &&Arc<Node>| node.spec.availability != Availability::Active;
@@ -403,6 +406,7 @@ impl World {
             && self.held_service().is_none()
             && (!self.scenario.accidents || self.removing || self.remedies_are_done())
             && !self.has_unfinished_moves()
+            && self.standbys_are_current()
             && self.clients.iter().all(|client| client.current.is_none())
             && self
                 .reference

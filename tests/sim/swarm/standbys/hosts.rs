@@ -1,0 +1,241 @@
+//! What the operations of a standby do to the hosts' disks. The hosts refuse the same requests as
+//! `host::runtime::volume::standby`.
+
+use skep::base::collections::BTreeMap;
+use skep::base::id::NodeId;
+use skep::logic::standby::io::Operation;
+use skep::logic::volume_moves::io::Failure;
+use skep::model::restore_point::Reason;
+use skep::model::standby::NodeAction;
+use skep::model::volume_copy::Stamp;
+
+use super::invariants::Progress;
+use crate::swarm::World;
+use crate::swarm::volume_disk::{DataWrite, VolumeDisk};
+
+/// The content of each volume.
+pub(super) type Files = BTreeMap<String, Vec<DataWrite>>;
+
+/// The volumes of a group at one instant.
+#[derive(Clone, Debug)]
+pub(super) struct Point {
+    pub files: Files,
+    pub progress: Progress,
+    /// Identifies the round.
+    serial: u64,
+}
+
+/// A standby's copy. Its undo log makes a round atomic.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Replica {
+    id: u64,
+    /// The number of a point is its position.
+    points: Vec<Point>,
+    /// The round in progress. The next request ends it.
+    round: Option<u64>,
+    /// The step of the promotion that has begun, and the volumes that it has yet to publish.
+    promotion: Option<u64>,
+    unpublished: Files,
+}
+
+/// The changes of a restore, on the holder.
+#[derive(Clone, Debug)]
+pub(crate) struct Restore {
+    /// The files to which the changes apply, and their results that are not written yet.
+    base: Files,
+    remaining: Files,
+    /// Set once the holder has begun to apply them.
+    step: Option<u64>,
+}
+
+fn refusal(node: NodeId, reason: &str) -> Failure {
+    Failure::Refused(node, reason.to_owned())
+}
+
+fn require(condition: bool, node: NodeId, reason: &str) -> Result<(), Failure> {
+    condition.then_some(()).ok_or_else(|| refusal(node, reason))
+}
+
+impl World {
+    pub(super) fn capture_round(&mut self, operation: &Operation) -> Result<Point, Failure> {
+        let Operation { id, holder, standby, .. } = *operation;
+        let serial = self.next_serial();
+        let replica = self.take_replica(operation)?;
+        if replica.promotion.is_some() {
+            require(replica.id != id, standby, "this standby was already promoted")?;
+            *replica = Replica::default();
+        }
+        replica.round = Some(serial);
+        // Some failed disks can still be read.
+        if self.options.seed.is_multiple_of(2) {
+            self.check_writable(holder)?;
+        }
+        let (disk, mut files) = (self.disk_of(holder)?, Files::new());
+        for name in &operation.data {
+            require(disk.check_claim(name).is_ok(), holder, "not the claimed copy")?;
+            let copy = disk.copies.get(name).ok_or_else(|| refusal(holder, "no such volume"))?;
+            files.insert(name.clone(), copy.content.clone());
+        }
+        Ok(Point { files, progress: self.progress_of(&operation.name), serial })
+    }
+
+    pub(super) fn commit_round(
+        &mut self,
+        operation: &Operation,
+        point: Point,
+        reason: Reason,
+    ) -> Result<(), Failure> {
+        self.check_writable(operation.standby)?;
+        let replica = self.disk_of(operation.standby)?.replicas.get_mut(&operation.name);
+        let replica =
+            replica.filter(|it| it.round == Some(point.serial)).ok_or(Failure::Interrupted)?;
+        replica.points.pop_if(|newest| newest.files == point.files);
+        replica.points.push(point);
+        replica.id = operation.id;
+        self.count(if reason == Reason::Update {
+            "restore points before updates"
+        } else {
+            "rounds"
+        });
+        Ok(())
+    }
+
+    pub(super) fn stage_restore(
+        &mut self,
+        operation: &Operation,
+        number: u64,
+    ) -> Result<(), Failure> {
+        let Operation { step, holder, standby, ref name, .. } = *operation;
+        self.check_replaceable(holder, operation)?;
+        let points = &self.take_replica(operation)?.points;
+        let both = points.get(number as usize).zip(points.last());
+        let (point, newest) = both.ok_or_else(|| refusal(standby, "no such restore point"))?;
+        let restore =
+            Restore { base: newest.files.clone(), remaining: point.files.clone(), step: None };
+        let restores = &mut self.disk_of(holder)?.restores;
+        let is_latest = restores.get(name).is_none_or(|it| it.step <= Some(step));
+        require(is_latest, holder, "a later restore has begun")?;
+        restores.insert(name.clone(), restore.clone());
+        self.record_restore_point(operation, restore.remaining);
+        Ok(())
+    }
+
+    /// Serves a request that involves only one node.
+    pub(super) fn serve_standby(
+        &mut self,
+        node: NodeId,
+        operation: &Operation,
+        action: NodeAction,
+    ) -> Result<(), Failure> {
+        match action {
+            NodeAction::CheckDisk => self.check_writable(node),
+            NodeAction::CheckCopy => self.check_copy(operation).map(drop),
+            NodeAction::Publish => self.publish_copy(operation),
+            NodeAction::ApplyRestore => self.apply_restore(operation),
+            NodeAction::Discard => {
+                self.check_writable(node)?;
+                if self.take_replica(operation)?.id <= operation.id {
+                    self.disk_of(node)?.replicas.remove(&operation.name);
+                }
+                Ok(())
+            }
+            _ => unreachable!("{action:?} involves two nodes"),
+        }
+    }
+
+    fn check_copy(&mut self, operation: &Operation) -> Result<Point, Failure> {
+        self.check_replaceable(operation.standby, operation)?;
+        let replica = self.take_replica(operation)?;
+        let is_complete = |point: &&Point| {
+            (replica.id, replica.promotion) == (operation.id, None)
+                && operation.data.iter().all(|it| point.files.contains_key(it))
+        };
+        let point = replica.points.last().filter(is_complete).cloned();
+        point.ok_or_else(|| refusal(operation.standby, "no complete copy"))
+    }
+
+    fn publish_copy(&mut self, operation: &Operation) -> Result<(), Failure> {
+        let Operation { step, standby, .. } = *operation;
+        if self.take_replica(operation)?.promotion != Some(step) {
+            let point = self.check_copy(operation)?;
+            self.check_publication(operation, &point);
+            let replica = self.take_replica(operation)?;
+            (replica.promotion, replica.unpublished) = (Some(step), point.files);
+        }
+        self.check_writable(standby)?;
+        for name in &operation.data {
+            let Some(content) = self.take_replica(operation)?.unpublished.remove(name) else {
+                continue;
+            };
+            let disk = self.disk_of(standby)?;
+            // No service mounts the name under which a real host keeps its previous volume.
+            disk.copies.remove(name);
+            disk.get_or_create(name, Stamp::of_move(step, name).id).content = content;
+            self.on_volumes_changed(self.transfer_host(standby)?);
+            self.stop_between_volumes(standby)?;
+        }
+        Ok(())
+    }
+
+    fn apply_restore(&mut self, operation: &Operation) -> Result<(), Failure> {
+        let Operation { step, holder, .. } = *operation;
+        for name in &operation.data {
+            let is_read_only = self.is_read_only(holder);
+            let disk = self.disk_of(holder)?;
+            let restore = disk.restores.get_mut(&operation.name);
+            let restore = restore.filter(|it| it.step.is_none_or(|it| it == step));
+            let restore = restore.ok_or_else(|| refusal(holder, "the changes are missing"))?;
+            if is_read_only {
+                return Err(Failure::Unavailable(holder, "read-only file system".to_owned()));
+            }
+            restore.step = Some(step);
+            let Some(restored) = restore.remaining.remove(name) else { continue };
+            let content =
+                &mut disk.copies.get_mut(name).expect("the holder has the volume").content;
+            assert!(
+                *content == restore.base[name],
+                "invariant_a_restore_starts_from_the_newest_point: {operation:?}"
+            );
+            *content = restored;
+            self.stop_between_volumes(holder)?;
+        }
+        Ok(())
+    }
+
+    /// Sometimes ends a request early, with or without a power loss.
+    fn stop_between_volumes(&mut self, node: NodeId) -> Result<(), Failure> {
+        if !self.faults_enabled || !self.rng.one_in(5) {
+            return Ok(());
+        }
+        self.count("stops between volumes");
+        if self.rng.one_in(2) {
+            let downtime = self.random_delay(15_000);
+            self.crash(self.transfer_host(node)?, true, downtime);
+        }
+        Err(Failure::Disconnected(node))
+    }
+
+    fn check_writable(&self, node: NodeId) -> Result<(), Failure> {
+        require(!self.is_read_only(node), node, "read-only file system")
+    }
+
+    fn check_replaceable(&self, node: NodeId, operation: &Operation) -> Result<(), Failure> {
+        let is_used = self
+            .writers(self.transfer_host(node)?)
+            .any(|it| it.1 == super::group_of(&operation.name));
+        require(!is_used, node, "a task can write to the files")?;
+        self.check_writable(node)
+    }
+
+    fn take_replica(&mut self, operation: &Operation) -> Result<&mut Replica, Failure> {
+        let replica =
+            self.disk_of(operation.standby)?.replicas.entry(operation.name.clone()).or_default();
+        replica.round = None;
+        Ok(replica)
+    }
+
+    fn disk_of(&mut self, node: NodeId) -> Result<&mut VolumeDisk, Failure> {
+        let host = self.transfer_host(node)?;
+        Ok(&mut self.machines[host].runtime.volumes)
+    }
+}

@@ -1,0 +1,103 @@
+//! Standby copies. The leaders run the production coordinator.
+//!
+//! This file adds the scenario's faults. [`user`] sends the commands, [`operations`] carries the
+//! coordinator's operations to the [`hosts`], and [`invariants`] follows the data.
+
+pub(super) mod hosts;
+mod invariants;
+pub(super) mod operations;
+mod user;
+
+use std::ops::Range;
+
+use skep::base::collections::BTreeMap;
+use skep::base::id::NodeId;
+use skep::base::time::{Span, Time};
+
+use super::{Event, World};
+use crate::net::Partition;
+use crate::trace::trace;
+
+/// The scenario fails if no seed has one of these.
+pub(crate) const REQUIRED_EVENTS: &[&str] = &[
+    "failovers",
+    "failovers from a read-only disk",
+    "promotions",
+    "switchovers",
+    "takeovers with a second standby",
+    "restores",
+    "restore points before updates",
+    "published volume moves",
+    "interrupted rounds",
+    "stops between volumes",
+    "standbys that fell behind",
+    "removed standbys",
+    "tasks held after a restart",
+];
+
+/// A task mounts all volumes of one group, and each of its writes goes to all of them.
+const GROUPS: [&[&str]; 2] = [&["data", "wal"], &["files"]];
+
+/// Each running task writes once in this time.
+pub(super) const TICK: Span = Span::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Standbys {
+    /// Whether each running operation is cancelled, by host, incarnation and standby.
+    running: BTreeMap<(usize, u64, u64), bool>,
+    groups: [invariants::Group; GROUPS.len()],
+    /// When the volumes of a node are read-only. That happens once in a run.
+    read_only: BTreeMap<NodeId, Range<Time>>,
+    /// By host and node: the last tick at which the host was not a leader that missed the node.
+    present_at: BTreeMap<(usize, NodeId), Time>,
+}
+
+fn group_of(volume: &str) -> usize {
+    GROUPS.iter().position(|it| it.contains(&volume)).expect("every volume is in a group")
+}
+
+impl World {
+    pub(super) fn standby_tick(&mut self) {
+        if !self.faults_enabled {
+            return;
+        }
+        self.schedule(TICK, Event::StandbyTick);
+        self.record_present_nodes();
+        for machine in 0..self.machines.len() {
+            let tasks = Vec::from_iter(self.machines[machine].runtime.running().map(|it| it.0));
+            tasks.into_iter().for_each(|task| self.write_group(machine, task));
+        }
+        if self.rng.one_in(25) {
+            self.start_outage();
+        }
+    }
+
+    /// Makes a holder or a standby fail. Most planned faults are too short for a failover.
+    fn start_outage(&mut self) {
+        let Some(record) = self.pick(&self.reference.store.standbys()) else { return };
+        let node = if self.rng.one_in(3) { record.node } else { record.copied.holder };
+        let Some(machine) = self.machine_index(node) else { return };
+        let span = self.random_delay(45_000);
+        match self.rng.below(4) {
+            0 => {
+                let time = self.standbys.read_only.entry(node).or_insert(self.now..self.now + span);
+                trace!(self.now, "{machine} is read-only during {time:?}");
+            }
+            1 => {
+                trace!(self.now, "{machine} is partitioned for {span:?}");
+                self.last_partition_id += 1;
+                let partition = Partition::Halves { side: 1 << machine };
+                self.net.add_partition(self.last_partition_id, partition);
+                self.schedule(span, Event::Heal(self.last_partition_id));
+                if self.rng.one_in(2) {
+                    self.crash(machine, true, Span(span.0 / 2));
+                }
+            }
+            kind => self.crash(machine, kind == 2, span),
+        }
+    }
+
+    fn is_read_only(&self, node: NodeId) -> bool {
+        self.standbys.read_only.get(&node).is_some_and(|it| it.contains(&self.now))
+    }
+}

@@ -1,0 +1,125 @@
+//! Carries the coordinators' operations to the hosts, with delays and failures.
+//!
+//! A request to one node can take effect after its leader has crashed or was deposed. A round and
+//! the changes of a restore pass through the leader, and so end with it.
+
+use skep::base::id::NodeId;
+use skep::logic::node;
+use skep::logic::standby::io::{Action, Input, Operation};
+use skep::logic::volume_moves::io::Failure;
+use skep::model::standby::Summary;
+
+use super::hosts::Point;
+use crate::swarm::{Event, MachineEvent, World};
+use crate::trace::trace;
+
+/// An operation in progress.
+pub(crate) struct Call {
+    leader: usize,
+    incarnation: u64,
+    operation: Operation,
+    /// The incarnations of its nodes' daemons at the start.
+    daemons: Result<Vec<u64>, Failure>,
+    /// What a round has captured, and has yet to commit.
+    captured: Option<Point>,
+}
+
+impl World {
+    pub(in crate::swarm) fn start_standby_operation(
+        &mut self,
+        leader: usize,
+        operation: Operation,
+    ) {
+        let incarnation = self.machines[leader].incarnation;
+        let previous = self.standbys.running.insert((leader, incarnation, operation.id), false);
+        assert!(previous.is_none(), "invariant_a_standby_has_one_operation: {operation:?}");
+        let daemons = self.reach_daemons(leader, &operation);
+        self.delay_call(Box::new(Call { leader, incarnation, operation, daemons, captured: None }));
+    }
+
+    pub(in crate::swarm) fn cancel_standby_operation(&mut self, leader: usize, id: u64) {
+        let key = (leader, self.machines[leader].incarnation, id);
+        *self.standbys.running.get_mut(&key).expect("only a running operation is cancelled") = true;
+    }
+
+    /// Performs the next step of an operation. After the last, sends the result to its leader.
+    pub(in crate::swarm) fn continue_standby_call(&mut self, mut call: Box<Call>) {
+        let result = self.perform_call(&mut call);
+        if call.captured.is_some() {
+            return self.delay_call(call);
+        }
+        let Call { leader, incarnation, operation, .. } = *call;
+        trace!(self.now, "{leader} ends {operation:?}: {result:?}");
+        let result = if self.faults_enabled && self.rng.one_in(20) {
+            Err(Failure::Disconnected(operation.standby))
+        } else {
+            self.reach_daemons(leader, &operation).and(result).map(|()| Summary::default())
+        };
+        let (event, delay) =
+            (MachineEvent::StandbyResult(operation.id, Box::new(result)), self.random_delay(5));
+        self.schedule(delay, Event::Machine(leader, incarnation, event));
+    }
+
+    pub(in crate::swarm) fn deliver_standby_result(
+        &mut self,
+        leader: usize,
+        id: u64,
+        result: Result<Summary, Failure>,
+    ) {
+        self.standbys.running.remove(&(leader, self.machines[leader].incarnation, id));
+        self.feed(leader, node::io::Input::Standby(Input::Finished { id, result }));
+    }
+
+    /// A slow step outlasts an election.
+    fn delay_call(&mut self, call: Box<Call>) {
+        let is_slow = self.faults_enabled && self.rng.one_in(20);
+        let delay = self.random_delay(if is_slow { 5_000 } else { 150 });
+        self.schedule(delay, Event::StandbyCall(call));
+    }
+
+    fn perform_call(&mut self, call: &mut Call) -> Result<(), Failure> {
+        let (captured, operation) = (call.captured.take(), &call.operation);
+        call.daemons.clone()?;
+        let is_cancelled = self.standbys.running[&(call.leader, call.incarnation, operation.id)];
+        let is_broken = self.machines[call.leader].incarnation != call.incarnation
+            || self.reach_daemons(call.leader, operation) != call.daemons
+            || (is_cancelled && (captured.is_none() || self.rng.one_in(2)))
+            || (self.faults_enabled && self.rng.one_in(20));
+        match (&operation.action, captured) {
+            (Action::Round(_), Some(_)) if is_broken => {
+                self.count("interrupted rounds");
+                Err(Failure::Interrupted)
+            }
+            (Action::Round(_) | Action::StageRestore(_), _) if is_broken => {
+                Err(Failure::Interrupted)
+            }
+            (Action::Round(_), None) => {
+                self.capture_round(operation).map(|it| call.captured = Some(it))
+            }
+            (Action::Round(round), Some(point)) => {
+                self.commit_round(operation, point, round.reason)
+            }
+            (Action::StageRestore(point), _) => self.stage_restore(operation, *point),
+            (Action::OnHolder(action), _) => {
+                self.serve_standby(operation.holder, operation, *action)
+            }
+            (Action::OnStandby(action), _) => {
+                self.serve_standby(operation.standby, operation, *action)
+            }
+            // Simulated tasks never wait for an image.
+            (Action::Prefetch(_), _) => Ok(()),
+        }
+    }
+
+    fn reach_daemons(&self, leader: usize, operation: &Operation) -> Result<Vec<u64>, Failure> {
+        let nodes: &[NodeId] = match operation.action {
+            Action::Round(_) | Action::StageRestore(_) => &[operation.holder, operation.standby],
+            Action::OnHolder(_) => &[operation.holder],
+            Action::OnStandby(_) | Action::Prefetch(_) => &[operation.standby],
+        };
+        nodes
+            .iter()
+            .map(|node| Ok(self.machines[self.reach_node(leader, *node)?].incarnation))
+            .collect()
+    }
+}

@@ -1,0 +1,100 @@
+//! The commands of a user with standbys.
+
+use skep::base::time::Span;
+use skep::logic::manager::io::Command;
+use skep::model::service::{Mode, Mount, OnDisconnect};
+use skep::model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyCommand};
+
+use super::{GROUPS, group_of};
+use crate::swarm::workload::{spec, update};
+use crate::swarm::{World, volumes};
+
+/// Each service and its group.
+const SERVICES: [(&str, usize); 3] = [("db", 0), ("indexer", 0), ("web", 1)];
+
+impl World {
+    pub(in crate::swarm) fn standby_command(&mut self) -> Option<Command> {
+        let (name, group) = self.pick(&SERVICES)?;
+        let store = &self.reference.store;
+        let service = store.services().find(|it| it.spec.name.as_str() == name).cloned();
+        let Some(service) = service else { return Some(self.create_writer(name, group)) };
+        let mut records = store.standbys();
+        records.retain(|it| group_of(&it.name) == group);
+        let Some(record) = self.pick(&records) else { return self.add_standby(group) };
+        let begin = |goal| Some(Command::Standby(StandbyCommand::Begin { id: record.id, goal }));
+        let is_holder_connected = self
+            .machine_index(record.copied.holder)
+            .is_some_and(|it| self.machines[it].has_session());
+        match self.rng.below(40) {
+            0..=2 if records.len() < 2 => self.add_standby(group),
+            // A removal after a failed publication gives up the data.
+            3 if !self.standbys.read_only.contains_key(&record.node) => Some(remove(&record)),
+            4 | 5 => begin(Goal::Switchover),
+            6 => begin(Goal::Promotion),
+            7 | 8 => begin(Goal::Restore(self.rng.below(12))),
+            9 | 10 => self.move_command(),
+            11 | 12 => {
+                let image =
+                    if service.spec.task.container.image == "run" { "stubborn" } else { "run" };
+                Some(update(&service, |spec| image.clone_into(&mut spec.task.container.image)))
+            }
+            13 => Some(Command::RemoveService { id: service.id }),
+            14 => Some(Command::Transfer { to: None }),
+            15..=30 if !is_holder_connected && record.settings.failover_after.is_none() => {
+                begin(Goal::Promotion)
+            }
+            _ => Some(Command::Read),
+        }
+    }
+
+    fn create_writer(&mut self, name: &str, group: usize) -> Command {
+        let mut spec = spec(name, "run", Mode::Replicated { replicas: 1 }, 0);
+        let mount =
+            |it: &&str| Mount { target: format!("/{it}"), ..volumes::mount((*it).to_owned()) };
+        spec.task.container.mounts = GROUPS[group].iter().map(mount).collect();
+        if self.rng.one_in(6) {
+            spec.task.on_disconnect = OnDisconnect::Stop;
+        }
+        Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
+    }
+
+    /// Adds a standby, or changes the settings of the existing ones.
+    fn add_standby(&mut self, group: usize) -> Option<Command> {
+        let nodes = Vec::from_iter(self.machines.iter().map(|it| it.id));
+        let (interval, delay) = (1 + self.rng.below(4), 10 + self.rng.below(8));
+        let settings = Settings {
+            interval: Span::from_secs(interval),
+            failover_after: (!self.rng.one_in(3)).then_some(Span::from_secs(delay)),
+            max_age: Some(Span::from_secs(interval * (2 + self.rng.below(6)) + 2)),
+            ..Settings::default()
+        };
+        let name = self.pick(GROUPS[group])?.to_owned();
+        let node = self.pick(&nodes).filter(|_| !self.rng.one_in(4));
+        Some(Command::Standby(StandbyCommand::Add { name, node, settings }))
+    }
+
+    /// After the faults: promotes a standby whose holder was removed, or removes a useless one.
+    pub(in crate::swarm) fn standby_remedy(&self) -> Option<Command> {
+        let store = &self.reference.store;
+        let records = store.standbys();
+        if records.iter().any(|it| it.phase != Phase::Copying) {
+            return self.lost_volume().map(|_| Command::Read);
+        }
+        records.iter().find_map(|record| {
+            let volume = store.volume(&record.name);
+            let is_lost = volume.claims.iter().any(|it| store.node(it.node).is_none());
+            if store.node(record.node).is_none()
+                || volume.claims.iter().all(|it| it.node == record.node)
+                || (is_lost && record.copied.freshness == Freshness::Incomplete)
+            {
+                return Some(remove(record));
+            }
+            let promote = StandbyCommand::Begin { id: record.id, goal: Goal::Promotion };
+            is_lost.then_some(Command::Standby(promote))
+        })
+    }
+}
+
+const fn remove(record: &Standby) -> Command {
+    Command::Standby(StandbyCommand::Remove { id: record.id })
+}
