@@ -27,6 +27,7 @@ mod mesh;
 mod move_coordinator;
 mod networks;
 mod older_store;
+mod standby;
 mod stopped;
 mod volume_moves;
 mod wire;

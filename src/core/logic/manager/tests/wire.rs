@@ -12,6 +12,7 @@ use crate::base::collections::BTreeSet;
 use crate::base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
+use crate::base::time::Span;
 use crate::logic::codec::{self, CodecError};
 use crate::logic::fixture;
 use crate::logic::manager::io::{
@@ -29,6 +30,7 @@ use crate::model::object::Object;
 use crate::model::protocol::delivery::{Content, Delivery, Key};
 use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
 use crate::model::service::{ContainerOptions, LocalNetwork};
+use crate::model::standby::{self, Copied, Freshness, Goal, Settings, Standby, StandbyCommand};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::{ClaimCommand, NodeVolume, VolumeRecord};
 use crate::model::volume_copy::{ClaimedCopy, Stamp};
@@ -240,8 +242,19 @@ fn report(task: Task) -> Report {
 #[test]
 fn every_variant_has_golden_bytes() {
     assert_exhaustive(
-        &[commands(), level_2_commands(), level_5_commands(), level_7_commands()].concat(),
+        &[
+            commands(),
+            level_2_commands(),
+            level_5_commands(),
+            level_7_commands(),
+            level_9_commands(),
+        ]
+        .concat(),
     );
+    assert_exhaustive(&standby_commands());
+    assert_exhaustive(&STANDBY_PHASES);
+    assert_exhaustive(&GOALS);
+    assert_exhaustive(&FRESHNESS);
     assert_exhaustive(&claim_commands());
     assert_exhaustive(&move_commands());
     assert_exhaustive(&MOVE_PHASES);
@@ -476,6 +489,73 @@ fn level_8_messages() {
     assert_eq!(codec::encode_entry(&entry, 7), Err(refused));
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
     expect_file!["../../../../../tests/data/wire/messages-level-8.txt"].assert_eq(&golden.text);
+}
+
+const STANDBY_PHASES: [standby::Phase; 5] = {
+    use standby::Phase::{Copying, Publishing, Removing, Restoring, Stopping};
+    [Copying, Stopping(Goal::Failover), Publishing, Restoring, Removing]
+};
+
+const GOALS: [Goal; 4] = [Goal::Switchover, Goal::Promotion, Goal::Failover, Goal::Restore(7)];
+
+const FRESHNESS: [Freshness; 3] = [Freshness::Incomplete, Freshness::Current, Freshness::Behind];
+
+fn standby_record(phase: standby::Phase) -> Standby {
+    let settings = Settings {
+        interval: Span::from_secs(60),
+        failover_after: Some(Span::from_secs(120)),
+        max_age: Some(Span::from_secs(300)),
+        max_pause: Span::from_millis(250),
+        history_bytes: 1 << 30,
+    };
+    let copied = Copied {
+        holder: NodeId::new(2),
+        data: vec!["/srv/db".to_owned(), "data".to_owned()],
+        images: [("db".to_owned(), "postgres".to_owned())].into(),
+        freshness: Freshness::Current,
+    };
+    let (name, node, error) = ("data".to_owned(), NodeId::new(3), "reason".to_owned());
+    Standby { id: 300, step: 301, name, node, settings, copied, phase, error }
+}
+
+fn standby_commands() -> Vec<StandbyCommand> {
+    use StandbyCommand::{Abort, Add, Advance, Begin, Remove, Update};
+    let Standby { id, step, name, node, settings, copied, error, .. } =
+        standby_record(standby::Phase::Copying);
+    let mut commands = vec![Add { name, node: Some(node), settings }, Remove { id }];
+    commands.extend(GOALS.map(|goal| Begin { id, goal }));
+    commands.extend(
+        FRESHNESS.map(|freshness| Update { step, copied: Copied { freshness, ..copied.clone() } }),
+    );
+    commands.extend([Advance { step }, Abort { step, error }]);
+    commands
+}
+
+fn level_9_commands() -> Vec<Command> {
+    standby_commands().into_iter().map(Command::Standby).collect()
+}
+
+#[test]
+fn level_9_messages() {
+    let mut golden = Golden::new(9);
+    let refused = Err(CodecError::Wire(WireError::Level { needed: 9, supported: 8 }));
+    for command in level_9_commands() {
+        let forwarded = ForwardedCommand { request: RequestId::new(11), command: command.clone() };
+        assert_eq!(wire::encode_command(&forwarded, 8), refused);
+        golden.add_command(command);
+    }
+    for record in STANDBY_PHASES.map(standby_record) {
+        let name = format!("standby.{}", variant(&record.phase));
+        let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
+        golden.add(&name, &record, encode, |it| Standby::decode(it).map_err(CodecError::Wire));
+    }
+    let claimed =
+        ClaimedCopy { stamp: Stamp { id: 300, generation: 2 }, generation: 3, has_standby: true };
+    let claims = Some([("data".to_owned(), claimed)].into());
+    let sent = Assignments { claims, ..assignments(sample::task()) };
+    assert_eq!(wire::encode_assignments(&sent, 8), refused);
+    golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
+    expect_file!["../../../../../tests/data/wire/messages-level-9.txt"].assert_eq(&golden.text);
 }
 
 #[test]

@@ -1,0 +1,187 @@
+//! Tests of the commands for standbys, on a manager with three workers, pi1 to pi3.
+
+use super::local_data::copy;
+use super::volume_moves::Swarm;
+use crate::base::id::NodeId;
+use crate::base::time::Span;
+use crate::logic::manager::io::Command;
+use crate::logic::standby::Coordinator;
+use crate::logic::standby::io::{Action, Input, Output};
+use crate::logic::volume_moves::io::Failure;
+use crate::model::node::{Availability, NodeState};
+use crate::model::service::Mode;
+use crate::model::standby::{
+    Copied, Freshness, Goal, LEVEL, NodeAction, Phase, Settings, Standby, StandbyCommand,
+};
+use crate::model::task::TaskState;
+
+impl Swarm {
+    /// The service `db` runs on pi1 with the volume `data`, which has a current standby on pi2.
+    fn with_standby(failover_after: Option<Span>) -> Self {
+        let mut swarm = Self::at_level(LEVEL, &[]);
+        swarm.describe(1, vec![copy("data", 11, 0)], &[]);
+        swarm.create("db", &["data"], |_| {});
+        swarm.add_standby("data", 2, failover_after).unwrap();
+        swarm.set_freshness(Freshness::Current);
+        swarm.assert_runs_on(&["db"], "pi1");
+        swarm
+    }
+
+    fn standby(&self) -> Standby {
+        self.0.manager.store().standbys().remove(0)
+    }
+
+    fn add_standby(
+        &mut self,
+        name: &str,
+        node: u128,
+        failover_after: Option<Span>,
+    ) -> Result<(), String> {
+        let (name, node) = (name.to_owned(), Some(NodeId::new(node)));
+        let settings = Settings { failover_after, ..Settings::default() };
+        self.execute(Command::Standby(StandbyCommand::Add { name, node, settings }))
+    }
+
+    fn set_freshness(&mut self, freshness: Freshness) {
+        let Standby { step, copied, .. } = self.standby();
+        let copied = Copied { freshness, ..copied };
+        self.execute(Command::Standby(StandbyCommand::Update { step, copied })).unwrap();
+    }
+
+    fn begin(&mut self, goal: Goal) -> Result<(), String> {
+        self.execute(Command::Standby(StandbyCommand::Begin { id: self.standby().id, goal }))
+    }
+
+    fn end_phase(&mut self) -> Result<(), String> {
+        self.execute(Command::Standby(StandbyCommand::Advance { step: self.standby().step }))
+    }
+
+    fn remove_standby(&mut self) -> Result<(), String> {
+        self.execute(Command::Standby(StandbyCommand::Remove { id: self.standby().id }))
+    }
+
+    /// Runs a coordinator for some seconds. The nodes refuse only the action `refused`.
+    fn coordinate(
+        &mut self,
+        coordinator: &mut Coordinator,
+        seconds: u64,
+        refused: Option<&Action>,
+    ) {
+        for _ in 0..seconds {
+            let mut inputs = vec![Input::Tick];
+            while let Some(input) = inputs.pop() {
+                let mut out = Vec::new();
+                coordinator.step(self.0.wall(), input, Some(&self.0.manager), &mut out);
+                inputs.extend(out.into_iter().map(|output| match output {
+                    Output::Submit(id, command) => {
+                        self.execute(Command::Standby(command)).unwrap();
+                        Input::Reply { id, result: Ok(()) }
+                    }
+                    Output::Start(it) if Some(&it.action) == refused => Input::Finished {
+                        id: it.id,
+                        result: Err(Failure::Refused(it.holder, "refused".to_owned())),
+                    },
+                    Output::Start(it) => Input::Finished { id: it.id, result: Ok(<_>::default()) },
+                    Output::Cancel(_) => unreachable!("every operation ends at once"),
+                }));
+            }
+            self.0.advance(1);
+        }
+    }
+}
+
+const DELAY: Option<Span> = Some(Span::from_secs(10));
+
+#[track_caller]
+fn assert_refused(result: Result<(), String>, reason: &str) {
+    let error = result.unwrap_err();
+    assert!(error.contains(reason), "{error}");
+}
+
+#[test]
+fn a_standby_needs_claimed_data_and_a_node_that_can_take_over() {
+    assert_refused(Swarm::with_identified_database().add_standby("data", 2, None), "--finalize");
+    let mut swarm = Swarm::with_standby(None);
+    assert_refused(swarm.add_standby("other", 3, None), "no service has claimed it");
+    assert_refused(swarm.add_standby("data", 3, Some(Span::ZERO)), "the failover delay");
+    swarm.set_availability(3, Availability::Drain);
+    assert_refused(swarm.add_standby("data", 3, None), "pi3 accepts no tasks");
+    assert_refused(swarm.start("data", 2), "pi2 is its standby");
+    assert_refused(swarm.execute(Command::ReleaseVolume("data".into())), "has a standby on pi2");
+    swarm.remove_standby().unwrap();
+    assert_refused(swarm.add_standby("data", 1, None), "it is on pi1");
+    assert_refused(swarm.add_standby("data", 2, None), "is being deleted");
+}
+
+#[test]
+fn only_the_user_promotes_an_old_copy_or_leaves_an_unfenced_task_behind() {
+    let mut swarm = Swarm::with_standby(None);
+    swarm.set_state(1, NodeState::Down);
+    assert_refused(swarm.begin(Goal::Switchover), "pi1 is not connected");
+    assert_refused(swarm.begin(Goal::Failover), "automatic failover is off");
+    swarm.add_standby("data", 2, DELAY).unwrap();
+    assert_refused(swarm.begin(Goal::Failover), "has yet to restart with a lease");
+    swarm.set_freshness(Freshness::Incomplete);
+    assert_refused(swarm.begin(Goal::Promotion), "the first copy is not complete");
+    swarm.set_freshness(Freshness::Behind);
+    assert_refused(swarm.begin(Goal::Failover), "too old");
+    swarm.begin(Goal::Promotion).unwrap();
+}
+
+#[test]
+fn a_switchover_waits_until_the_worker_cannot_restart_the_task() {
+    let mut swarm = Swarm::with_standby(None);
+    let old = swarm.0.task("db.1");
+    swarm.begin(Goal::Switchover).unwrap();
+    for state in [TaskState::Running, TaskState::Failed] {
+        swarm.report(NodeId::new(1), old.id, state, Vec::new());
+        assert_refused(swarm.end_phase(), "service db may still be running");
+    }
+    swarm.run_workers();
+    swarm.end_phase().unwrap();
+    assert_eq!(swarm.claims("data"), (vec![2], vec![1]));
+}
+
+#[test]
+fn a_writer_that_would_not_stop_prevents_a_switchover_a_failover_and_a_restore() {
+    let mut swarm = Swarm::with_standby(DELAY);
+    swarm.create("agent", &["data"], |it| it.mode = Mode::Global);
+    for goal in [Goal::Switchover, Goal::Failover, Goal::Restore(1)] {
+        assert_refused(swarm.begin(goal), "service agent writes to");
+    }
+}
+
+#[test]
+fn a_standby_stays_while_services_need_its_copy() {
+    let mut swarm = Swarm::with_standby(None);
+    swarm.begin(Goal::Restore(1)).unwrap();
+    swarm.run_workers();
+    swarm.end_phase().unwrap();
+    assert_refused(swarm.remove_standby(), "or promote the standby");
+    assert_refused(swarm.begin(Goal::Switchover), "the standby is restoring");
+    swarm.begin(Goal::Promotion).unwrap();
+    assert_refused(swarm.remove_standby(), "is being promoted");
+    swarm.coordinate(&mut Coordinator::default(), 3, Some(&Action::OnStandby(NodeAction::Publish)));
+    assert_eq!(swarm.standby().phase, Phase::Publishing);
+    swarm.remove_standby().unwrap();
+}
+
+#[test]
+fn a_disk_that_is_repaired_within_the_delay_causes_no_failover() {
+    for (seconds, phase) in [(5, Phase::Copying), (15, Phase::Stopping(Goal::Failover))] {
+        let (mut swarm, coordinator) = (Swarm::with_standby(DELAY), &mut Coordinator::default());
+        swarm.coordinate(coordinator, seconds, Some(&Action::OnHolder(NodeAction::CheckDisk)));
+        swarm.coordinate(coordinator, 20, None);
+        assert_eq!(swarm.standby().phase, phase);
+    }
+}
+
+#[test]
+fn an_election_does_not_renew_the_maximum_age() {
+    for (down, freshness) in [(2, Freshness::Behind), (1, Freshness::Current)] {
+        let mut swarm = Swarm::with_standby(None);
+        swarm.set_state(down, NodeState::Down);
+        swarm.coordinate(&mut Coordinator::default(), 20, None);
+        assert_eq!(swarm.standby().copied.freshness, freshness, "without pi{down}");
+    }
+}
