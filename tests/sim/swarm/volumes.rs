@@ -7,6 +7,7 @@ use skep::base::id::NodeId;
 use skep::logic::manager::io::Command;
 use skep::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep::model::task::{Task, TaskState};
+use skep::model::volume::ClaimCommand;
 use skep::model::volume_move::VolumeMove;
 
 use super::World;
@@ -149,7 +150,9 @@ impl World {
     pub(super) fn release_lost_volume(&mut self) -> Option<Command> {
         let name = self.lost_volume()?;
         self.volume_data.released.insert(name.clone());
-        Some(Command::ReleaseVolume(name))
+        let choice =
+            self.old_holder(&name).map(|node| ClaimCommand::Choose { name: name.clone(), node });
+        Some(choice.map_or(Command::ReleaseVolume(name), Command::ClaimData))
     }
 
     pub(super) fn lost_volume(&self) -> Option<String> {

@@ -1,5 +1,6 @@
 //! The commands of a user with standbys.
 
+use skep::base::id::NodeId;
 use skep::base::time::Span;
 use skep::logic::manager::io::Command;
 use skep::model::service::{Mode, Mount, OnDisconnect};
@@ -71,6 +72,13 @@ impl World {
         let name = self.pick(GROUPS[group])?.to_owned();
         let node = self.pick(&nodes).filter(|_| !self.rng.one_in(4));
         Some(Command::Standby(StandbyCommand::Add { name, node, settings }))
+    }
+
+    /// The node whose copy the user chooses for a lost volume. Each promotion leaves one behind.
+    pub(in crate::swarm) fn old_holder(&self, volume: &str) -> Option<NodeId> {
+        let group = self.scenario.standbys.then(|| GROUPS[group_of(volume)])?;
+        let mut nodes = self.reference.store.nodes();
+        nodes.find(|node| group.iter().all(|it| node.volume(it).is_some())).map(|it| it.id)
     }
 
     /// After the faults: promotes a standby whose holder was removed, or removes a useless one.
