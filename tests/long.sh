@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Runs the checks that are too slow for tests/run.sh, one stage at a time. Each stage writes a dated
 # result file to target/long/.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim fuzz sabotage kills faults timing mesh postgres stack compose clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-stages=(sim fuzz sabotage kills faults timing mesh postgres stack compose clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
+stages=(sim fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
@@ -64,6 +64,9 @@ stage_postgres() {
   tests/postgres_accidents.sh
   tests/postgres.sh
 }
+
+# PostgreSQL and SQLite stay intact and keep every copied row in COUNT (default 100) failovers.
+stage_standby() { tests/standby.sh; }
 
 # One Compose file with nginx, a private image, Redis and PostgreSQL, through moves, a restore and removal.
 stage_stack() { tests/stack.sh; }

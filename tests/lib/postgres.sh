@@ -5,6 +5,7 @@
 nodes=(1 2 3)
 client_node=3
 pgdata=/var/lib/postgresql/data
+extra_programs=()
 
 need_root "$0"
 need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static pgrep:procps
@@ -17,7 +18,8 @@ if [ -z "${SKEP:-}" ]; then
   SKEP=$(built_skep debug)
 fi
 
-# Also creates $shared, which both programs mount at /shared.
+# Also creates $shared, which both programs mount at /shared. The image includes $extra_programs
+# and the files that are already in $swarm_dir/image.
 load_image() {
   local root=$swarm_dir/image n
   local programs=(/usr/bin/flock "$postgres"/bin/{postgres,initdb,psql,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
@@ -25,7 +27,7 @@ load_image() {
   install -d -m 777 "$shared"
   install -m 666 /dev/null "$shared/acknowledged"
   mkdir -p "$root"/{etc,usr/share/{postgresql,zoneinfo}} "$root$pgdata"
-  install_programs "$root" "${programs[@]}"
+  install_programs "$root" "${programs[@]}" "${extra_programs[@]}"
   cp -rL "/usr/share/postgresql/$version" "$root/usr/share/postgresql"
   echo 'postgres:x:999:999::/:/bin/sh' >"$root/etc/passwd"
   chown 999:999 "$root$pgdata"
@@ -38,11 +40,11 @@ exec 9<"$PGDATA"
 flock -n 9 || echo "a second server started on the volume" >>/shared/events
 if [ ! -e "$PGDATA/PG_VERSION" ]; then
   echo initdb >>/shared/events
-  initdb --no-locale --auth trust
+  initdb --no-locale --auth trust $POSTGRES_INITDB_ARGS
   echo 'host all all all trust' >>"$PGDATA/pg_hba.conf"
   echo 'CREATE TABLE tokens (token uuid DEFAULT gen_random_uuid())' | postgres --single postgres
 fi
-exec postgres -c listen_addresses='*' -c unix_socket_directories= -c shared_buffers=16MB
+exec postgres -c listen_addresses='*' -c unix_socket_directories= -c shared_buffers=16MB "$@"
 SCRIPT
   # psql prints a token after its commit. The timeout ends a connection that a fault left hanging.
   cat >"$root/client" <<'SCRIPT'
