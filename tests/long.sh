@@ -127,6 +127,7 @@ stage_bench() {
   tests/bench/update.sh
   tests/bench/probe.sh
   tests/bench/transfer.sh
+  tests/bench/standby.sh
   tests/bench/pull.sh
 }
 
