@@ -43,6 +43,8 @@ pub enum Reason {
     Restore,
     /// A volume was removed, imported or moved.
     Replacement,
+    /// The data shrank by more than half of the history's size limit.
+    Deletion,
 }
 
 impl Reason {
@@ -51,8 +53,9 @@ impl Reason {
         match self {
             Self::Interval => "",
             Self::Update => "before an image update",
+            Self::Deletion => "before a large deletion",
             Self::Restore => "before a restore",
-            Self::Replacement => "before a volume was replaced or moved",
+            Self::Replacement => "before a volume was removed, replaced or moved",
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `volume history` and `volume restore`.
 
-use super::{PATH, ask, find, names, normalize, watch};
+use super::{PATH, ask, fetch, find, names, normalize, watch};
 use crate::base::escape;
 use crate::base::units::human_size_3;
 use crate::cli::args::standby::{History, Restore};
@@ -10,7 +10,7 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row};
-use crate::model::engine::standby::RestorePoint;
+use crate::model::engine::standby::{RestorePoint, Standby};
 use crate::model::restore_point::Reason;
 use crate::model::volume::describe;
 
@@ -34,13 +34,23 @@ struct Points {
 
 impl Points {
     fn fetch(client: &Client, name: &str, node: Option<&str>) -> Result<Self, CliError> {
+        let path = format!("/skep/restore-points?name={}", encode(name));
         let (client, node) = if node == Some("self") {
             (client.clone(), "this node".to_owned())
         } else {
-            let standby = find(client, name, node)?;
+            // A removed volume is no longer copied, but is still in the history of its group.
+            let has_points = |it: &Standby| {
+                node.is_none()
+                    && !it.covers(name)
+                    && client
+                        .on_node(&it.node_id)
+                        .get::<Vec<RestorePoint>>(&path)
+                        .is_ok_and(|it| !it.is_empty())
+            };
+            let standby = find(client, name, node)
+                .or_else(|error| fetch(client)?.into_iter().find(has_points).ok_or(error))?;
             (client.on_node(&standby.node_id), standby.node_name)
         };
-        let path = format!("/skep/restore-points?name={}", encode(name));
         let all: Vec<RestorePoint> = client.get(&path)?;
         if all.is_empty() {
             return Err(plain(format!(

@@ -51,7 +51,7 @@ pub(crate) struct State {
     pub(super) holder: Option<NodeId>,
     pub(crate) members: Members,
     /// Of the last round that changed something.
-    pub(super) summary: Summary,
+    pub(crate) summary: Summary,
     /// Oldest first.
     pub(crate) points: Vec<Point>,
     /// The promotion that has begun to take the files.
@@ -126,7 +126,7 @@ impl Replica {
             memory.size = self.tree(&names).size()?;
         }
         let is_replaced = |(name, old): (&String, &Member)| {
-            members.get(name).is_some_and(|new| new.copy != old.copy)
+            members.get(name).is_none_or(|new| new.copy != old.copy)
         };
         let is_replaced =
             self.state.holder != Some(round.holder) || self.state.members.iter().any(is_replaced);
@@ -257,9 +257,12 @@ impl Replica {
             if log.segments == 0 && newest.data == data && round.reason == Reason::Interval {
                 return Ok(());
             }
-            if is_replaced && newest.reason == Reason::Interval {
-                newest.reason = Reason::Replacement;
-            }
+            let deleted = self.state.summary.size.bytes.saturating_sub(summary.size.bytes);
+            newest.reason = match newest.reason {
+                Reason::Interval if is_replaced => Reason::Replacement,
+                Reason::Interval if deleted > round.history_bytes / 2 => Reason::Deletion,
+                reason => reason,
+            };
             newest.ended = round.started;
             (newest.segments, newest.bytes, number) =
                 (log.segments, log.bytes(), newest.number + 1);

@@ -38,6 +38,7 @@ struct Pair {
     reserve: u64,
     pause_max: Duration,
     sent: usize,
+    history_bytes: u64,
 }
 
 impl Pair {
@@ -57,6 +58,7 @@ impl Pair {
             reserve: 0,
             pause_max: Duration::from_secs(60),
             sent: 0,
+            history_bytes: u64::MAX,
         }
     }
 
@@ -72,7 +74,7 @@ impl Pair {
             started: Wall(self.seconds * 1_000_000),
             reason: Reason::Interval,
             max_pause: Span::ZERO,
-            history_bytes: u64::MAX,
+            history_bytes: self.history_bytes,
         };
         let (tree, mut replica) =
             (Tree::default().with(NAME, self.trees.source.clone()), self.replica());
@@ -305,4 +307,16 @@ fn a_sender_cannot_write_outside_the_copy() {
         );
     }
     assert_eq!(fs::read(trees.outside.join("a")).unwrap(), CANARY);
+}
+
+#[test]
+fn a_deletion_beyond_the_size_of_the_history_can_be_undone() {
+    let mut pair = Pair::new("rounds-deletion");
+    pair.history_bytes = 10_000;
+    fs::write(pair.trees.source.join("db"), [1; 50_000]).unwrap();
+    let before = without_holes(&pair.trees.source);
+    pair.round().unwrap();
+    fs::remove_file(pair.trees.source.join("db")).unwrap();
+    pair.round().unwrap();
+    assert_eq!(pair.restored(1), before);
 }

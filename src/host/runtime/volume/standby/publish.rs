@@ -69,6 +69,7 @@ impl Runtime {
                 let member = replica.state.members.get(name).cloned().unwrap_or_default();
                 VolumeMetadata { labels: member.labels, created_us: member.created_us }
                     .write(&staged)?;
+                tree.sync()?;
                 let _guard = volumes.lock.lock();
                 volumes.set_aside(name)?;
                 volumes.install(&staged, name, Stamp::of_move(request.step, name))?;
