@@ -137,6 +137,8 @@ pub struct NodeRequest {
     pub name: String,
     pub data: Vec<String>,
     pub action: NodeAction,
+    /// [`Summary::source_clock`] of the last round in which the leader saw a change, or 0.
+    pub last_change: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

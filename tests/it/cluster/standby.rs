@@ -22,7 +22,10 @@ fn wait_for_round(manager: &Node) {
 }
 
 fn add(cluster: &Cluster, options: &str) {
-    run(&cluster.nodes[0], &format!("volume standby add --node {} {options} data", cluster.id(2)));
+    run(
+        &cluster.nodes[0],
+        &format!("volume standby add --node {} {options} --max-pause 20s data", cluster.id(2)),
+    );
 }
 
 fn read(node: &Node, volume: &str, name: &str) -> String {
@@ -130,7 +133,7 @@ fn an_image_update_gets_a_restore_point_and_a_restore_can_be_undone() {
         let history = run(manager, "volume history --format {{.Time}}={{.Reason}} wal").out;
         history.lines().find_map(|it| Some(it.strip_suffix(reason)?.to_owned())).expect(&history)
     };
-    add(&cluster, "--interval 1h --max-pause 20s");
+    add(&cluster, "--interval 1h");
     let [row, link] = ["row", "twin"].map(|name| file(holder, "wal", name));
     fs::write(&row, "old schema").unwrap();
     fs::hard_link(&row, &link).unwrap();
@@ -178,4 +181,23 @@ fn a_standby_that_falls_behind_is_reported_by_every_manager() {
         value("skep_standby_healthy") == Some(0.0) && value("skep_standby_age") >= Some(2.0),
         "{metrics}"
     );
+}
+
+#[test]
+fn a_standby_with_an_old_disk_image_is_not_promoted_as_current() {
+    let mut cluster = writer_on_a_worker();
+    add(&cluster, "--interval 1h");
+    let (copies, image) =
+        (cluster.nodes[2].data_root().join("volumes/_standby"), cluster.nodes[2].dir.join("image"));
+    run_checked(cluster.nodes[2].command("cp").arg("-a").args([&copies, &image]));
+    fs::write(file(&cluster.nodes[1], "wal", "row"), "copied").unwrap();
+    add(&cluster, "--interval 1s");
+    wait_for_round(&cluster.nodes[0]);
+    power_cut(&mut cluster.nodes[1]);
+    cluster.wait_state(0, 1, "down");
+    fs::remove_dir_all(&copies).and_then(|()| fs::rename(image, copies)).unwrap();
+    let manager = &cluster.nodes[0];
+    assert_fails(manager, "volume promote -f data", "older than its last round");
+    manager.wait("it is behind", || (standby(manager)["State"] == "behind").then_some(()));
+    run(manager, "volume promote -f data");
 }

@@ -36,6 +36,8 @@ pub struct Operation {
     pub holder: NodeId,
     pub standby: NodeId,
     pub action: Action,
+    /// As in [`NodeRequest`].
+    pub last_change: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +55,7 @@ impl Operation {
     #[must_use]
     pub fn request(&self, action: NodeAction) -> NodeRequest {
         let Self { id, step, name, data, .. } = self.clone();
-        NodeRequest { id, step, name, data, action }
+        NodeRequest { id, step, name, data, action, last_change: self.last_change }
     }
 }
 

@@ -34,6 +34,9 @@ pub(super) struct Rounds {
     pub(super) count: u64,
     pub(super) duration: Span,
     pub(super) due: Time,
+    /// As in [`Operation`](super::io::Operation).
+    pub(super) last_change: u64,
+    is_distrusted: bool,
     failures: u32,
     error: Option<String>,
     /// The start and the plan of the running round.
@@ -97,6 +100,10 @@ impl Rounds {
         let rest = now + now.since(start).min(interval);
         match result {
             Ok(summary) => {
+                self.is_distrusted = false;
+                if summary.sent_bytes > 0 {
+                    self.last_change = summary.source_clock;
+                }
                 self.duration = now.since(start);
                 self.copied_at = start + summary.captured_after.min(self.duration);
                 (self.last, self.failures, self.error) = (Some((copied, summary)), 0, None);
@@ -110,6 +117,14 @@ impl Rounds {
                 }
                 (self.failures, self.error) = (self.failures.saturating_add(1), Some(error));
             }
+        }
+    }
+
+    /// The standby may lack what this leader has copied, as on an old disk image. Until the next
+    /// round, the copy is behind, and its age comes from its restore points.
+    pub(super) fn distrust(&mut self) {
+        if std::mem::take(&mut self.last_change) > 0 {
+            (self.last, self.is_distrusted) = (None, true);
         }
     }
 
@@ -144,7 +159,7 @@ impl Rounds {
         let is_old = failed_since.map_or_else(|| cx.is_due(limit), |since| since >= limit);
         copied.freshness = match (&self.last, record.copied.freshness) {
             (None, Freshness::Incomplete) => Freshness::Incomplete,
-            _ if is_old => Freshness::Behind,
+            _ if is_old || self.is_distrusted => Freshness::Behind,
             (None, recorded) => recorded,
             (Some(_), _) => Freshness::Current,
         };

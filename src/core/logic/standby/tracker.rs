@@ -134,6 +134,7 @@ impl Tracker {
                 data: copied.data.clone(),
                 holder: copied.holder,
                 standby: record.node,
+                last_change: self.rounds.last_change,
                 action,
             };
             self.job = actions.into_iter().map(operation).collect();
@@ -255,6 +256,7 @@ impl Tracker {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
                 self.health.set_disk_error(now, result.clone().err());
             }
+            Action::OnStandby(NodeAction::CheckCopy) if is_refused => self.rounds.distrust(),
             Action::Prefetch(image) => self.rounds.end_fetch(now, image, result.clone().err()),
             Action::Round(_) => {
                 self.rounds.end(now, &self.record, result.clone());

@@ -158,6 +158,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
             step: 2,
             name: "n".into(),
             data: data.clone(),
+            last_change: 3,
             action,
         })
     });

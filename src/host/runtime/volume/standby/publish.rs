@@ -16,7 +16,7 @@ use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, remove_tre
 use crate::host::transfer::replica::Replica;
 use crate::host::transfer::rounds::{self, Applier, Tree, links};
 use crate::host::transfer::{PassError, Space};
-use crate::model::standby::NodeRequest;
+use crate::model::standby::{NodeAction, NodeRequest};
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_copy::Stamp;
 
@@ -24,6 +24,13 @@ impl Runtime {
     /// Fails unless this node can publish a complete round of the standby.
     pub(super) fn check_copy(&self, request: &NodeRequest) -> Result<Replica, PassError> {
         let replica = self.volumes.complete_replica(self.volumes.replica_dir(&request.name))?;
+        if request.action == NodeAction::CheckCopy
+            && replica.state.summary.source_clock < request.last_change
+        {
+            let reason = "the copy is older than its last round, as after a disk image was restored: \
+                          promote again to see its real age";
+            return Err(PassError::Failed(reason.to_owned()));
+        }
         super::check_writable(&replica.directory)?;
         self.check_unused(&request.data)?;
         for name in &request.data {
