@@ -53,6 +53,12 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
             }
             continue;
         }
+        for it in existing.iter().filter(|it| !it.can_copy) {
+            let problem = crate::base::escape::single_line(&it.problem);
+            ctx.print_error(&format!(
+                "WARNING: the standby of {name} is not being updated: {problem}"
+            ))?;
+        }
         applied.push((name, request.settings.clone()));
         let wanted = Settings::from(&request.settings);
         let wanted = Settings { max_age: Some(wanted.max_age()), ..wanted };

@@ -171,7 +171,8 @@ pub(super) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError>
         standby.id,
         args.force || !standby.can_copy
     ))?;
-    let error = watch(&standby, &|it| it.state != "promoting", ctx)?.map(|it| it.error);
+    let error = watch(&standby, &|it| it.state != "promoting" || !it.error.is_empty(), ctx)?
+        .map(|it| it.error);
     let promoted = fetch(&ctx.client)?
         .into_iter()
         .find(|it| it.covers(&name) && it.holder_id == standby.node_id);
@@ -182,7 +183,8 @@ pub(super) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError>
             escape::single_line(&error)
         )));
     }
-    ctx.print_error(&format!("The services start on {to}. {from} becomes the standby, and keeps its old files until you remove them."))?;
+    ctx.print_error(&format!("The data is now on {to}: 'skep service ls' shows whether its services start.\n{from} keeps \
+         its old files until you remove them."))?;
     ctx.print_line(&name)
 }
 
@@ -256,8 +258,12 @@ fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliE
     if let Some(id) = known.map_or_else(|| node_id(client, node), |id| Ok(Some(id.to_owned())))? {
         found.retain(|it| it.node_id == id);
     }
+    // Groups that have merged may have several standbys on one node.
+    if let Some(at) = found.iter().position(|it| it.name == name) {
+        found[at..].reverse();
+    }
     match found.pop() {
-        Some(standby) if found.is_empty() => Ok(standby),
+        Some(standby) if found.iter().all(|it| it.node_id == standby.node_id) => Ok(standby),
         _ if choices.is_empty() => Err(no_standby(name)),
         _ => Err(plain(format!("name a node with a standby of {}: {choices}", describe(name)))),
     }

@@ -165,7 +165,9 @@ fn group<'a>(
 fn conflict(store: &Store, record: &Standby, holder: NodeId) -> Option<String> {
     if holder == record.node {
         return Some(
-            "services now use their own copy on the standby's node: remove the standby".to_owned(),
+            "services now use their own copy on the standby's node: save what you need with \
+             'skep volume restore --into', then remove the standby and add it again"
+                .to_owned(),
         );
     }
     let moves = store.volume_moves();
@@ -194,7 +196,8 @@ fn check_source(
     }
     if !data.iter().any(|name| store.volume(name).is_claimed_on(holder)) {
         return Err(
-            "no service claims the data any more: remove the standby to delete its copy".to_owned()
+            "no service claims the data any more: 'skep volume restore --into' brings it back"
+                .to_owned(),
         );
     }
     if data.len() > GROUP_MAX {

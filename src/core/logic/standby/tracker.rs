@@ -91,7 +91,7 @@ impl Tracker {
             self.is_running &= !keeps_round;
             (self.phase_since, self.stalled_since, self.waiting) = (now, None, None);
         }
-        if record.step != self.record.step || must_stop {
+        if (record.step, record.phase) != (self.record.step, self.record.phase) || must_stop {
             self.cancel(out);
             self.has_earlier_round = keeps_round;
         }

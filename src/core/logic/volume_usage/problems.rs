@@ -18,6 +18,10 @@ pub fn of_copy(view: &View, name: &str, node: NodeId) -> Option<String> {
     if moves.any(|it| it.to == node && it.volumes.iter().any(|it| it == name)) {
         return None;
     }
+    if view.standbys.iter().any(|it| it.node == node && it.phase.blocks_tasks() && it.covers(name))
+    {
+        return None;
+    }
     let nodes = || view.nodes.iter().map(|(node, _)| node.as_ref());
     copy_problem(name, view.volumes.get(name)?, nodes().find(|it| it.id == node)?, nodes())
 }

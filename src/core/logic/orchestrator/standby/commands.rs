@@ -224,6 +224,11 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
             tx.set_volume(&path, moved);
         }
     }
+    // Two groups that have merged may each have had a standby on this node.
+    let is_twin =
+        |it: &&Standby| it.id != record.id && it.node == to && it.copied.data == record.copied.data;
+    let twins = Vec::from_iter(tx.standbys().iter().filter(is_twin).cloned());
+    twins.into_iter().try_for_each(|it| put(tx, Standby { phase: Phase::Removing, ..it }))?;
     enter(tx, record, Phase::Publishing)
 }
 

@@ -50,17 +50,13 @@ pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
 }
 
 /// Fails if the user would give up data that a standby could replace, or that it is working on.
-pub(super) fn check_release(
-    tx: &Transaction<'_>,
-    name: &str,
-    kept: Option<NodeId>,
-) -> Result<(), String> {
+pub(super) fn check_release(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     check_idle(tx, name)?;
-    let keeps_claim = kept.is_some_and(|node| tx.volume(name).is_claimed_on(node));
+
     let is_usable = |it: &&Standby| {
         it.copied.freshness != Freshness::Incomplete && tx.store.node(it.node).is_some()
     };
-    match tx.standbys().iter().filter(is_usable).find(|it| it.covers(name) && !keeps_claim) {
+    match tx.standbys().iter().filter(is_usable).find(|it| it.covers(name)) {
         Some(record) => Err(format!(
             "{} has a standby on {}: use that copy with 'skep volume promote {name}', or first \
              delete it with 'skep volume standby rm {name}'",
@@ -82,7 +78,8 @@ pub(super) fn check_move(tx: &Transaction<'_>, name: &str, to: NodeId) -> Result
     check_idle(tx, name)
 }
 
-fn check_idle(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
+/// Fails during a promotion or a restore.
+pub(super) fn check_idle(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     let busy = tx.standbys().iter().find(|it| it.covers(name) && it.phase.blocks_tasks());
     busy.map_or(Ok(()), |it| {
         Err(format!(

@@ -32,7 +32,7 @@ pub(crate) fn release(
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {
     check_not_moving(tx, name)?;
-    standby::check_release(tx, name, None)?;
+    standby::check_release(tx, name)?;
     let mut record = tx.volume(name);
     let unavailable = |node: &NodeId| is_down(*node) || !is_available(tx, *node);
     let mut nodes = replaceable_nodes(tx, name, &record, None, unavailable)?;
@@ -89,7 +89,7 @@ fn choose(
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {
     check_not_moving(tx, name)?;
-    standby::check_release(tx, name, Some(to))?;
+    standby::check_idle(tx, name)?;
     let node = tx.store.node(to).ok_or_else(|| format!("node {to} not found"))?;
     let (mut record, host) = (tx.volume(name), node.display_name());
     if is_bind(name) && record.claims.is_empty() {

@@ -163,7 +163,9 @@ impl Volumes {
         let mut replica = Replica::open(self.replica_dir(&request.name))?;
         if replica.state.promotion.is_some() && replica.state.id == request.id {
             return Err(PassError::Failed(
-                "this standby was already promoted: remove it, and add it again".to_owned(),
+                "this standby was already promoted, so its node may have the newest data: choose \
+                 that with 'skep volume release --to'"
+                    .to_owned(),
             ));
         }
         let mut memory = self.standbys.received.lock().remove(&request.name).unwrap_or_default();
