@@ -121,16 +121,8 @@ fn the_messages_have_golden_bytes() {
 
 #[test]
 fn rounds_and_standby_copies_have_golden_bytes() {
-    use NodeAction::*;
     let (holder, data, path) =
         (NodeId::new(1), vec!["db".to_owned()], Tree::key("db").into_bytes());
-    let round = Round {
-        holder,
-        started: Wall(2),
-        reason: Reason::Update,
-        max_pause: Span(3),
-        history_bytes: 4,
-    };
     let summary = Summary {
         source_clock: 1,
         captured_after: Span(2),
@@ -141,27 +133,6 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         was_quiet: false,
     };
     let member = Member { labels: [("k".into(), "v".into())].into(), created_us: 1, copy: 2 };
-    let actions = [
-        CheckDisk,
-        SendRound(round),
-        ReceiveRound(round),
-        CheckCopy,
-        Publish,
-        SendRestore(1),
-        ReceiveRestore,
-        ApplyRestore,
-        Discard,
-    ];
-    let requests = actions.map(|action| {
-        Message::Standby(NodeRequest {
-            id: 1,
-            step: 2,
-            name: "n".into(),
-            data: data.clone(),
-            last_change: 3,
-            action,
-        })
-    });
     let steps = [
         RoundMessage::Begin(Begin { token: 1, next_token: 2, seed: 3 }),
         RoundMessage::Describe(1),
@@ -178,7 +149,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         Change::EndOfPass,
     ];
     let messages = [
-        &requests[..],
+        &standby_requests(holder, &data)[..],
         &[Message::Member(member.clone())],
         &steps.map(Message::Round),
         &changes.map(Message::Change),
@@ -208,4 +179,36 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         .map(|it| it.unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n");
     expect_test::expect_file!["../../../../tests/data/wire/standby-rounds.hex"]
         .assert_eq(&lines.collect::<String>());
+}
+
+fn standby_requests(holder: NodeId, data: &[String]) -> [Message; 9] {
+    use NodeAction::*;
+    let round = Round {
+        holder,
+        started: Wall(2),
+        reason: Reason::Update,
+        max_pause: Span(3),
+        history_bytes: 4,
+    };
+    let actions = [
+        CheckDisk,
+        SendRound(round),
+        ReceiveRound(round),
+        CheckCopy,
+        Publish,
+        SendRestore(1),
+        ReceiveRestore,
+        ApplyRestore,
+        Discard,
+    ];
+    actions.map(|action| {
+        Message::Standby(NodeRequest {
+            id: 1,
+            step: 2,
+            name: "n".into(),
+            data: data.to_vec(),
+            last_change: 3,
+            action,
+        })
+    })
 }
