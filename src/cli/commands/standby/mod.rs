@@ -2,6 +2,7 @@
 
 pub(super) mod history;
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use crate::base::duration::format_duration;
@@ -26,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long the CLI keeps watching while its manager fails to respond, as in an election.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// How long `add` waits while the first copy has a problem. A node may only be reconnecting.
+const PROBLEM_WAIT_MAX: Duration = Duration::from_secs(15);
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.Volumes}}\t{{.From}}\t{{.Node}}\t{{.State}}\t{{.Age}}\t{{.FailoverAfter}}\t{{.Problem}}",
@@ -100,7 +104,14 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     }
     if !args.detach && added.state == "incomplete" {
         ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
-        let last = watch(&added, &|it| it.state != "incomplete" || !it.problem.is_empty(), ctx)?;
+        let last_progress = Cell::new(Instant::now());
+        let is_done = |it: &Standby| {
+            if it.problem.is_empty() {
+                last_progress.set(Instant::now());
+            }
+            it.state != "incomplete" || last_progress.get().elapsed() > PROBLEM_WAIT_MAX
+        };
+        let last = watch(&added, &is_done, ctx)?;
         let last = last.ok_or_else(|| no_standby(&name))?;
         if last.state == "incomplete" {
             return Err(plain(format!(
