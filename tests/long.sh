@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Runs the checks that are too slow for tests/run.sh, one stage at a time. Each stage writes a dated
 # result file to target/long/.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-stages=(sim fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
+stages=(sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
@@ -21,6 +21,13 @@ trap 'print_summary "${requested[@]}"; give_back' EXIT
 # Runs SEEDS seeds of the simulation.
 stage_sim() { SEEDS=${SEEDS:-20000} cargo test --profile sim --quiet --test sim; }
 
+# The unit tests, with a new seed and more cases for the property tests.
+stage_properties() {
+  export PROPTEST_RNG_SEED=${SEED:-$((RANDOM * 32768 + RANDOM))} PROPTEST_CASES=${CASES:-5000}
+  echo "SEED=$PROPTEST_RNG_SEED"
+  cargo test --config .config/gate.toml --quiet --lib
+}
+
 # Coverage-guided fuzzing of skep's own parsers, FUZZ_SECONDS (default 60) for each.
 stage_fuzz() { tests/fuzz.sh; }
 
@@ -32,7 +39,7 @@ stage_kills() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo test --quiet --test it -- --nocapture crash_recovery::
+    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo test --quiet --test it -- --nocapture crash_recovery:: images::crash::
   done
 }
 

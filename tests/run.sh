@@ -23,9 +23,10 @@ test_binaries() {
     sed -n 's|.*"executable":"\([^"]*/deps/[^"/]*\)".*|\1|p'
 }
 
-# Runs a test executable. Logs all output and prints everything except the lines of passed tests.
+# Runs a test executable with the variables that cargo would set. Logs all output and prints
+# everything except the lines of passed tests.
 run_tests() {
-  CARGO_MANIFEST_DIR=$top "${timed_runner[@]}" "$@" -Z unstable-options --report-time |
+  CARGO_MANIFEST_DIR=$top PROPTEST_RNG_SEED=1 "${timed_runner[@]}" "$@" -Z unstable-options --report-time |
     tee -a "$out/tests.log" | sed -u '/ \.\.\. ok <[0-9.]*s>$/d'
 }
 

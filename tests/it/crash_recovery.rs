@@ -21,7 +21,7 @@ fn pids(node: &Node, service: &str) -> Vec<i32> {
 
 fn seed() -> u64 {
     let seed = std::env::var("SEED").ok().and_then(|text| text.parse().ok());
-    let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
+    let seed = seed.unwrap_or(1);
     eprintln!("SEED={seed}");
     seed
 }

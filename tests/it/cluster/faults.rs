@@ -85,7 +85,7 @@ const FAULTS: [Fault; 9] = [
 
 fn seed() -> u64 {
     let seed = std::env::var("SEED").ok().and_then(|text| text.parse().ok());
-    let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
+    let seed = seed.unwrap_or(1);
     eprintln!("SEED={seed}");
     seed
 }

@@ -130,7 +130,7 @@ fn store_is_consistent_after_random_kills() {
     let dir = TempDir::new();
     let root = dir.path("store");
     let seed = std::env::var("SEED").ok().and_then(|text| text.parse().ok());
-    let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
+    let seed = seed.unwrap_or(1);
     println!("SEED={seed}");
     let mut rng = Rng::new(seed);
     let mut image_count = 0;

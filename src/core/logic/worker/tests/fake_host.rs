@@ -29,7 +29,7 @@ pub(super) struct TaskDir {
     pub(super) current_action: Option<Action>,
     /// A stop signal or SIGKILL was sent.
     pub(super) signalled: bool,
-    /// A health probe failed.
+    /// The last health probe failed. A success can follow, because extra probes do not count.
     pub(super) unhealthy: bool,
     pub(super) killed: bool,
 }
@@ -113,7 +113,7 @@ impl World {
             return;
         }
         if let Some(dir) = self.task_dirs.get_mut(&id) {
-            dir.unhealthy |= !healthy;
+            dir.unhealthy = !healthy;
         }
         let (code, output) = (i32::from(!healthy), String::new());
         self.step(Input::ProbeFinished { task: id, result: ProbeResult::Exited { code, output } });

@@ -481,6 +481,25 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
+#[test]
+fn a_recovered_task_enters_the_rotation_after_a_failed_extra_probe() {
+    let mut world = World::new();
+    for event in [
+        Event::Assign { task: 1, desired: 1 },
+        Event::Applied { refused: false },
+        Event::ActionFinished { task: 1, result: Ok(()) },
+        Event::ActionFinished { task: 1, result: Ok(()) },
+        Event::Restart { rebooted: false, crash_before_mkdir: false, stay_disconnected: false },
+        Event::Advance { seconds: 1 },
+        Event::ProbeFinished { task: 1, healthy: false },
+        Event::ProbeFinished { task: 1, healthy: true },
+        Event::Advance { seconds: 1 },
+    ] {
+        world.apply_event(event);
+    }
+    assert_eq!(world.tasks[&id(1)].status.state, TaskState::Running);
+}
+
 proptest! {
     #[test]
     fn invariants_hold_under_random_events_and_cleanup_completes(
