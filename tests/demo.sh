@@ -23,7 +23,7 @@ if [ "${1:-}" = --clean ]; then
   [ -z "$skep" ] || exec "$skep" demo --clean
 fi
 trap give_back EXIT
-need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc
+need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc /usr/bin/sqlite3:sqlite3
 need_rust
 say "building (some minutes the first time)"
 cargo build --profile demo --quiet --bin skep

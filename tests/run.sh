@@ -137,7 +137,7 @@ done
 
 need_root tests/run.sh
 need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
-  setcap:libcap2-bin \
+  setcap:libcap2-bin /usr/bin/sqlite3:sqlite3 \
   avahi-daemon:avahi-daemon \
   strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
   docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \

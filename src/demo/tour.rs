@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,7 +26,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size read.
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 
-const ORDER: &str = "1,honey,paid";
+/// The demo needs no registry, so its database container runs the host's program.
+const SQLITE: &str = "/usr/bin/sqlite3";
 
 /// The stack that the demo deploys.
 const COMPOSE_FILE: &str = r#"services:
@@ -157,37 +159,40 @@ impl Tour<'_> {
     }
 
     fn add_standby(&self) -> Result<()> {
-        print("\n# A service keeps its data on pi-3, and pi-2 keeps a standby copy.\n")?;
-        let create = "service create -q --name db --mount src=orders,dst=/data skep/hello";
+        if !Path::new(SQLITE).exists() {
+            return print("\n# Install sqlite3 to see a database outlive its node.\n");
+        }
+        print("\n# A SQLite database is on pi-3, and pi-2 keeps a standby copy.\n")?;
         self.run(3, &["volume", "create", "orders"])?;
-        let path = self.orders(3)?;
-        print(&format!("\npi-3$ echo {ORDER} > {path}\n"))?;
-        std::fs::write(&path, ORDER).map_err(context(format!("write {path}")))?;
         self.wait_until("pi-3 reports the volume", || {
             Ok(self.capture(1, &["volume", "ls", "--cluster"])?.contains("orders"))
         })?;
-        self.run(1, &Vec::from_iter(create.split(' ')))?;
+        let mut create = "service create -q --name db --mount src=orders,dst=/data".to_owned();
+        for path in ["/usr", "/lib", "/lib64"].into_iter().filter(|it| Path::new(it).exists()) {
+            create += &format!(" --mount type=bind,ro,src={path},dst={path}");
+        }
+        self.run(1, &Vec::from_iter(create.split(' ').chain(["skep/hello"])))?;
+        self.sql("CREATE TABLE orders AS SELECT 1 AS id, 'honey' AS item")?;
         self.run(1, &["volume", "standby", "add", "--node", "pi-2", "orders"])?;
         self.run(1, &["volume", "standby", "ls"])
     }
 
     fn promote_standby(&self) -> Result<()> {
-        print("\n# The data outlives pi-3: db continues on the standby.\n")?;
+        if !Path::new(SQLITE).exists() {
+            return Ok(());
+        }
+        print("\n# The database outlives pi-3: it continues on the standby.\n")?;
         self.run(1, &["volume", "promote", "--force", "orders"])?;
         self.wait_until("db runs on pi-2", || {
             let tasks = self
                 .capture(1, &["service", "ps", "--format", "{{.Node}} {{.CurrentState}}", "db"])?;
             Ok(tasks.contains("pi-2 Running"))
         })?;
-        let path = self.orders(2)?;
-        let text = std::fs::read_to_string(&path).map_err(context(format!("read {path}")))?;
-        print(&format!("\npi-2$ cat {path}\n{text}\n"))
+        self.sql("INSERT INTO orders VALUES (2, 'wax'); SELECT * FROM orders")
     }
 
-    /// The path of the data of `db` on a host.
-    fn orders(&self, node: u8) -> Result<String> {
-        Ok(self.capture(node, &["volume", "inspect", "--format", "{{.Mountpoint}}", "orders"])?
-            + "/orders.csv")
+    fn sql(&self, statements: &str) -> Result<()> {
+        self.run(1, &["exec", "db", SQLITE, "/data/shop.db", statements])
     }
 
     fn disconnect_node(&self) -> Result<()> {
@@ -257,7 +262,9 @@ The demo nodes are still running.
     /// Prints a command and runs it on a host, showing its output.
     fn run(&self, node: u8, args: &[&str]) -> Result<()> {
         let name = DemoHosts::host_name(node);
-        print(&format!("\n{name}$ skep {}\n", args.join(" ")))?;
+        let quote =
+            |it: &&str| if it.contains(' ') { format!("\"{it}\"") } else { (*it).to_owned() };
+        print(&format!("\n{name}$ skep {}\n", Vec::from_iter(args.iter().map(quote)).join(" ")))?;
         let status = self.command(node, args).status();
         let status = status.map_err(context(format!("run skep {}", args.join(" "))))?;
         if status.success() {

@@ -39,7 +39,7 @@ fn demo_completes_and_cleans_up() {
         "Creating secret shop_password.v2\nUpdating service shop_db",
         "Service shop_web is up to date",
         "is marked down after",
-        "/orders.csv\n1,honey,paid\n",
+        "1|honey\n2|wax\n",
         "(accepted after ",
         "The demo nodes are still running.",
     ] {
