@@ -35,7 +35,7 @@ pub struct Point {
     pub bytes: u64,
 }
 
-/// What follows a point.
+/// Why a point matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     Interval,
@@ -45,6 +45,8 @@ pub enum Reason {
     Replacement,
     /// The data shrank by more than half of the history's size limit.
     Deletion,
+    /// The point is the first after the copy was found damaged.
+    Repair,
 }
 
 impl Reason {
@@ -54,6 +56,7 @@ impl Reason {
             Self::Interval => "",
             Self::Update => "before an image update",
             Self::Deletion => "before a large deletion",
+            Self::Repair => "damage on the standby's disk destroyed the earlier points",
             Self::Restore => "before a restore",
             Self::Replacement => "before a volume was removed, replaced or moved",
         }

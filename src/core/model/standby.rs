@@ -42,6 +42,21 @@ pub struct Standby {
     pub phase: Phase,
     /// Why the last promotion or restore failed.
     pub error: String,
+    /// The record comes from a [`ReportedCopy`]. No round runs until the user adds the standby
+    /// again, because a worker must not choose the data that it receives.
+    pub is_unconfirmed: bool,
+}
+
+/// A complete copy, as its node reports it to a leader whose store is older.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedCopy {
+    pub id: u64,
+    pub name: String,
+    /// The source of its last round.
+    pub holder: NodeId,
+    pub data: Vec<String>,
+    /// The step of the promotion that has taken its files.
+    pub promotion: Option<u64>,
 }
 
 /// What the store knows about the rounds. It does not change while they succeed.
@@ -143,7 +158,7 @@ pub struct NodeRequest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeAction {
-    /// Refused only if a file system with the data is read-only.
+    /// Refused only if claimed data is missing, or its file system is read-only.
     CheckDisk,
     SendRound(Round),
     ReceiveRound(Round),

@@ -62,6 +62,13 @@ struct Frozen {
     holders: BTreeSet<u64>,
 }
 
+/// Whether a task that mounts a directory above a bind source counts as its writer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Parents {
+    Included,
+    Ignored,
+}
+
 /// Keeps the writers of a volume paused until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Pause<'a> {
@@ -125,6 +132,8 @@ impl Runtime {
         for task in self.running_writers(data)? {
             pause.tasks.push(task);
             self.hold(task, id)?;
+        }
+        for task in &pause.tasks {
             // This can take seconds, so it runs without the lock.
             self.cgroups.freeze(&task.to_string())?;
         }
@@ -176,7 +185,7 @@ impl Runtime {
     /// Records the task's start in the active pauses of its volumes.
     pub(super) fn record_start(&self, task: TaskId) {
         for target in self.pauses.0.lock().pauses.values_mut() {
-            if self.is_writer(task, &target.data).unwrap_or(true) {
+            if self.is_writer(task, &target.data, Parents::Included).unwrap_or(true) {
                 target.started.insert(task);
             }
         }
@@ -200,21 +209,34 @@ impl Runtime {
 
     /// The tasks that have a container, and mount the volume writably.
     pub(crate) fn running_writers(&self, data: &[String]) -> Result<Vec<TaskId>, RuntimeError> {
+        self.find_writers(data, Parents::Included)
+    }
+
+    pub(super) fn find_writers(
+        &self,
+        data: &[String],
+        parents: Parents,
+    ) -> Result<Vec<TaskId>, RuntimeError> {
         let mut writers = Vec::new();
         for task in self.tasks()? {
-            if Orphan::find(&self.config, task).is_some() && self.is_writer(task, data)? {
+            if Orphan::find(&self.config, task).is_some() && self.is_writer(task, data, parents)? {
                 writers.push(task);
             }
         }
         Ok(writers)
     }
 
-    fn is_writer(&self, task: TaskId, data: &[String]) -> Result<bool, RuntimeError> {
-        data.iter().try_fold(false, |found, name| Ok(found || self.writes_to(task, name)?))
+    fn is_writer(
+        &self,
+        task: TaskId,
+        data: &[String],
+        parents: Parents,
+    ) -> Result<bool, RuntimeError> {
+        data.iter().try_fold(false, |found, name| Ok(found || self.writes_to(task, name, parents)?))
     }
 
     /// A user of a volume counts as a writer unless its bundle shows only read-only mounts of it.
-    fn writes_to(&self, task: TaskId, name: &str) -> Result<bool, RuntimeError> {
+    fn writes_to(&self, task: TaskId, name: &str, parents: Parents) -> Result<bool, RuntimeError> {
         let paths = self.paths(task);
         if !is_bind(name) && !volume::read_list(&paths.volumes())?.iter().any(|used| used == name) {
             return Ok(false);
@@ -235,7 +257,10 @@ impl Runtime {
             let mut sources =
                 mounts.filter(|it| !is_read_only(it)).filter_map(|it| it["source"].as_str());
             return Ok(sources.any(|source| {
-                paths.iter().any(|it| it.starts_with(source) || Path::new(source).starts_with(it))
+                paths.iter().any(|it| {
+                    (parents == Parents::Included && it.starts_with(source))
+                        || Path::new(source).starts_with(it)
+                })
             }));
         }
         let mut mounts = mounts.filter(is_volume);

@@ -67,7 +67,8 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
                 || [&it.node_id, &it.node_name, &it.holder_id, &it.holder_name]
                     .contains(&&request.node)
         });
-        if existing.first().is_some_and(|it| Settings::from(&it.settings) == wanted) {
+        if existing.first().is_some_and(|it| it.can_copy && Settings::from(&it.settings) == wanted)
+        {
             continue;
         }
         let holder = loop {

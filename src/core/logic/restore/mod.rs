@@ -34,6 +34,7 @@ use crate::logic::volumes::copy_problem;
 use crate::logic::worker::Worker;
 use crate::model::address::stored_address;
 use crate::model::cluster::{Cluster, FEATURE_LEVEL, Fence};
+use crate::model::encoding::schema::Advisory;
 use crate::model::encoding::wire::{Kind, WireError};
 use crate::model::engine::restore::{HeldService, MissingNode, RestoreStatus};
 use crate::model::entry::{Change, Entry};
@@ -45,6 +46,7 @@ use crate::model::resource::Resource;
 use crate::model::restore::HELD_PREFIX;
 use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
 use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
+use crate::model::standby::ReportedCopy;
 use crate::model::task::Task;
 use crate::model::volume::{self, VolumeRecord};
 use crate::model::volume_move::{self, Phase, VolumeMove};
@@ -62,13 +64,16 @@ const LOCAL_STATE_VERSION: u16 = 1;
 const REPORTED_VERSION: u64 = 1;
 
 /// What a node runs and knows about the cluster.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LocalState {
     pub tasks: Vec<Task>,
     pub networks: Vec<Network>,
     /// The mesh records of nodes and services.
     pub records: Vec<MeshRecord>,
     pub managers: Vec<ManagerAddress>,
+    /// The daemon reads these from the disk.
+    #[serde(with = "Advisory::<9>")]
+    pub standby_copies: Vec<ReportedCopy>,
 }
 
 /// A node that asks for a session, and may be ahead of the store.
@@ -96,6 +101,7 @@ impl LocalState {
             networks: worker.networks().cloned().collect(),
             records: records.cloned().collect(),
             managers: managers.to_vec(),
+            standby_copies: Vec::new(),
         }
     }
 

@@ -441,3 +441,56 @@ fn a_task_on_an_outranked_copy_does_not_end_the_hold() {
     reconnect_with(&mut store, 2, vec![task(11, 2)], Some(copy("data", 7, 2)));
     assert!(hold(&store).is_some());
 }
+
+fn report_copy(store: &mut Store, node: u128, id: u64, holder: u128, promotion: Option<u64>) {
+    let (name, holder) = ("/srv".to_owned(), NodeId::new(holder));
+    let copy = ReportedCopy { id, data: vec![name.clone()], name, holder, promotion };
+    let node = ReturningNode {
+        id: NodeId::new(node),
+        address: String::new(),
+        description: NodeDescription::default(),
+        state: Some(LocalState { standby_copies: vec![copy], ..LocalState::default() }),
+        fence: Fence::default(),
+    };
+    let objects = merge(store, &node, FEATURE_LEVEL, NOW);
+    apply(store, objects, NOW);
+}
+
+#[test]
+fn a_bind_source_waits_if_a_standby_has_taken_over_since_the_backup() {
+    for (case, node, holder, promotion, waits, standbys) in [
+        ("a standby was added", 3, 2, None, false, 1),
+        ("it was promoted", 3, 2, Some(901), true, 0),
+        ("the old holder became the standby", 2, 3, None, true, 1),
+        ("the old holder was promoted again", 2, 3, Some(901), false, 0),
+        ("the backup is newer than the promotion", 3, 2, Some(1), false, 0),
+    ] {
+        let mut store = restored(vec![claimed(2, "/srv/db", &[])]);
+        report_copy(&mut store, node, 900, holder, promotion);
+        let (record, old) = (store.volume("/srv/db"), store.node(NodeId::new(2)).unwrap());
+        let problem = copy_problem("/srv/db", &record, old, [].into_iter());
+        let unconfirmed = store.standbys().iter().filter(|it| it.is_unconfirmed).count();
+        assert_eq!((problem.is_some(), unconfirmed), (waits, standbys), "{case}");
+    }
+}
+
+#[test]
+fn a_reported_copy_replaces_only_an_earlier_standby_of_its_node() {
+    let mut first = restored(Vec::new());
+    report_copy(&mut first, 3, 900, 2, None);
+    let mut known = first.standbys().remove(0);
+    known.is_unconfirmed = false;
+    let known = resource(7, crate::model::standby::RESOURCE_KIND, "900", known.encode().unwrap());
+    for (node, id, promotion, expected) in [
+        (3, 900, None, &[(900, "behind", false)][..]),
+        (3, 800, None, &[(900, "behind", false)]),
+        (2, 900, None, &[(900, "behind", false)]),
+        (3, 950, None, &[(900, "removing", false), (950, "behind", true)]),
+        (3, 900, Some(901), &[(900, "removing", false)]),
+    ] {
+        let mut store = restored(vec![known.clone()]);
+        report_copy(&mut store, node, id, 2, promotion);
+        let found = store.standbys().into_iter().map(|it| (it.id, it.state(), it.is_unconfirmed));
+        assert_eq!(Vec::from_iter(found), expected, "node {node} with copy {id}");
+    }
+}

@@ -31,6 +31,8 @@ pub(crate) struct Plan {
     unpinned: Option<String>,
     /// The holder reports the copies that the claims name.
     pub(crate) is_reported: bool,
+    /// A task uses the data, or waits for it.
+    pub(crate) is_needed: bool,
 }
 
 impl Plan {
@@ -66,13 +68,24 @@ impl Plan {
         };
         let damage = damage(store, holder, &data);
         let busy = conflict(store, record, holder);
+        let unconfirmed = || {
+            format!(
+                "this standby is newer than the managers' state, and gets no rounds until you run \
+                 'skep volume standby add {}'",
+                record.name
+            )
+        };
         Self {
+            is_needed: services
+                .iter()
+                .any(|it| store.tasks_of_service(it.id).any(|it| it.is_active())),
             images: services.iter().map(|it| image(it)).collect(),
             is_reported: damage.is_none(),
             round_problem: busy
                 .clone()
                 .or_else(|| check_source(store, holder, &data, &services).err())
-                .or(damage),
+                .or(damage)
+                .or_else(|| record.is_unconfirmed.then(unconfirmed)),
             promotion_problem: busy
                 .or_else(|| check_target(store, record.node, &data, &services).err()),
             running: service_with(&users, &may_run),

@@ -20,8 +20,7 @@ const FIRST_ROUND_TIMEOUT: Span = Span::from_secs(15);
 const UPDATE_DELAY_MAX: Span = Span::from_secs(120);
 
 /// How long the result of fetching an image counts. A user may have removed the image since.
-const FETCHED_FOR: Span = Span::from_secs(86_400);
-const FETCH_RETRY_DELAY: Span = Span::from_secs(300);
+const FETCH_INTERVAL: Span = Span::from_secs(300);
 
 /// How many rounds in a row may fail before that is reported, or an update stops waiting.
 const FAILURES_TOLERATED: u32 = 2;
@@ -129,9 +128,8 @@ impl Rounds {
     }
 
     pub(super) fn end_fetch(&mut self, now: Time, image: String, error: Option<String>) {
-        let delay = if error.is_some() { FETCH_RETRY_DELAY } else { FETCHED_FOR };
         let error = error.map(|error| format!("the standby lacks image {image}: {error}"));
-        self.fetched.insert(image, (now + delay, error));
+        self.fetched.insert(image, (now + FETCH_INTERVAL, error));
     }
 
     /// Why rounds keep failing.

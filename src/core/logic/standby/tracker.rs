@@ -1,7 +1,7 @@
 //! Runs the phases of one standby, and decides when it takes over.
 
 use super::Context;
-use super::health::Health;
+use super::health::{Health, RECHECK_INTERVAL};
 use super::io::{Action, Operation, Output, Status};
 use super::plan::{Plan, node_name};
 use super::rounds::Rounds;
@@ -155,7 +155,9 @@ impl Tracker {
         if copied != self.record.copied {
             return self.propose(StandbyCommand::Update { step, copied }, cx);
         }
-        if settings.failover_after.is_some_and(|delay| self.health.has_failed_for(delay, cx))
+        if settings
+            .failover_after
+            .is_some_and(|delay| self.health.has_failed_for(delay, self.plan.is_needed, cx))
             && (self.record.error.is_empty() || cx.is_due(self.phase_since + FAILOVER_RETRY_DELAY))
             && absence(node, cx).or_else(|| self.plan.failover_problem(&self.record)).is_none()
         {
@@ -195,7 +197,11 @@ impl Tracker {
             None => self.rounds.next_job(&self.record, &self.plan, cx),
             Some(_) => Vec::new(),
         };
-        if job.is_empty() && self.health.take_recheck(cx) {
+        let is_suspect = !self.plan.is_reported && self.plan.promotion_problem.is_none();
+        let settings = self.record.settings;
+        let regular = settings.failover_after.filter(|it| *it < settings.interval);
+        let interval = if is_suspect { Some(RECHECK_INTERVAL) } else { regular };
+        if job.is_empty() && self.health.take_recheck(interval, cx) {
             job.push(Action::OnHolder(NodeAction::CheckDisk));
         }
         job
@@ -298,9 +304,9 @@ impl Tracker {
     }
 
     pub(super) fn status(&self, now: Time) -> Status {
-        let read_only = self.health.disk_error();
+        let disk_error = self.health.disk_error();
         let mut problems =
-            Vec::from_iter(self.waiting.clone().or_else(|| self.rounds.error()).or(read_only));
+            Vec::from_iter(self.waiting.clone().or_else(|| self.rounds.error()).or(disk_error));
         let can_copy = problems.is_empty();
         if self.record.phase == Phase::Copying {
             let is_automatic = self.record.settings.failover_after.is_some()

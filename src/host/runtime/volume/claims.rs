@@ -28,7 +28,7 @@ use crate::model::encoding::wire::Kind;
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::LABEL_IMAGE_PATH;
 use crate::model::service::Mount;
-use crate::model::volume::{NodeVolume, is_anonymous, is_node_local};
+use crate::model::volume::{NodeVolume, is_anonymous, is_bind, is_node_local};
 use crate::model::volume_copy::{self, Claims, Mismatch, Stamp};
 
 const STAMP_FILE: &str = "stamp";
@@ -198,6 +198,32 @@ impl Volumes {
         Ok(())
     }
 
+    /// Whether claimed data is gone although the user has not removed it through skep.
+    pub(super) fn has_lost(&self, name: &str) -> bool {
+        if is_bind(name) {
+            let is_claimed = self.claims.current.lock().claims.contains_key(name);
+            return is_claimed && matches!(Path::new(name).try_exists(), Ok(false));
+        }
+        matches!(
+            self.check_claims(&[name.to_owned()]),
+            Err(RuntimeError::WrongData { mismatch: Mismatch::Missing, .. })
+        )
+    }
+
+    /// Whether this node would wait for a leader after a restart, before it uses a group's data.
+    pub(super) fn has_persisted_standby(&self, data: &[String]) -> bool {
+        let is_stored = || {
+            let persisted = self.claims.persisted.lock();
+            let claims = data.iter().filter_map(|name| persisted.as_ref()?.1.claims.get(name));
+            // A new member gets the flag only after its first round.
+            claims.map(|it| it.has_standby).max().unwrap_or(true)
+        };
+        is_stored() || {
+            self.persist_claims();
+            is_stored()
+        }
+    }
+
     /// Fails if a standby may have taken the claim while this node was off.
     fn check_confirmed(&self, name: &str) -> Result<(), RuntimeError> {
         let has_standby =
@@ -332,6 +358,28 @@ mod tests {
         volumes.persist_claims();
         volumes.load_claims(NodeId::new(2), &root);
         assert_eq!(passes(), [true; 2]);
+        std::fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_standby_counts_only_once_its_flag_is_on_the_disk() {
+        let root = std::env::temp_dir().join(format!("skep-claims-flag-{}", std::process::id()));
+        let (volumes, data) = (Volumes::for_test(root.join("volumes")), ["data".to_owned()]);
+        let (directory, away) = (root.join("node"), root.join("away"));
+        let claim = |has_standby| {
+            volumes.set_claims(
+                [(data[0].clone(), ClaimedCopy { has_standby, ..<_>::default() })].into(),
+            );
+            volumes.persist_claims();
+        };
+        std::fs::create_dir(&directory).unwrap();
+        volumes.load_claims(NodeId::new(2), &directory);
+        claim(false);
+        std::fs::rename(&directory, &away).unwrap();
+        claim(true);
+        assert!(!volumes.has_persisted_standby(&data));
+        std::fs::rename(away, directory).unwrap();
+        assert!(volumes.has_persisted_standby(&data));
         std::fs::remove_dir_all(root).unwrap();
     }
 

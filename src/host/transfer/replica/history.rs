@@ -25,16 +25,15 @@ impl Replica {
     }
 
     /// Removes the points that the history has no room for. `before` is the state before the round.
-    pub(super) fn limit_history<'a>(
-        &mut self,
-        round: &Round,
-        before: &State,
-        space: &dyn Fn() -> Space<'a>,
-    ) -> Result<(), PassError> {
+    pub(super) fn limit_history(&mut self, round: &Round, before: &State, reserve: u64) {
         // The restore that this round precedes needs its point.
-        if round.reason == restore_point::Reason::Restore {
-            return Ok(());
+        if round.reason != restore_point::Reason::Restore && self.state.promotion.is_none() {
+            let thinned = self.thin(round, before, reserve);
+            log_err!(warn, thinned, "cannot thin the history of a standby");
         }
+    }
+
+    fn thin(&mut self, round: &Round, before: &State, reserve: u64) -> Result<(), PassError> {
         let mut may_merge = true;
         while let Some(removal) =
             restore_point::next_removal(&self.state.points, round.history_bytes, may_merge)
@@ -42,7 +41,7 @@ impl Replica {
             match removal {
                 Removal::Oldest => drop(self.state.points.remove(0)),
                 Removal::Merge(range) => {
-                    let merged = self.merge(range, space());
+                    let merged = self.merge(range, reserve);
                     may_merge = merged.is_ok();
                     log_err!(warn, merged, "cannot merge restore points");
                 }
@@ -53,10 +52,17 @@ impl Replica {
     }
 
     /// Appends the logs of these points to that of the point before them.
-    fn merge(&mut self, range: std::ops::Range<usize>, space: Space<'_>) -> Result<(), PassError> {
+    fn merge(&mut self, range: std::ops::Range<usize>, reserve: u64) -> Result<(), PassError> {
+        let disk = std::fs::File::open(&self.directory).map_err(self.failed())?;
+        let space = Space::unsized_copy(&disk, reserve);
         let mut writer = LogWriter::open(self.log(&self.state.points[range.start - 1]), space)?;
-        self.state.points[range.clone()].iter().try_for_each(|it| writer.append(&self.log(it)))?;
+        let appended =
+            self.state.points[range.clone()].iter().try_for_each(|it| writer.append(&self.log(it)));
         let kept = &mut self.state.points[range.start - 1];
+        if appended.is_err() {
+            log_err!(warn, writer.log.truncate(kept.segments), "cannot undo an unfinished merge");
+            return appended;
+        }
         (kept.segments, kept.bytes) = (writer.log.segments, writer.log.bytes());
         self.state.points.drain(range);
         Ok(())

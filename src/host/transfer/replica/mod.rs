@@ -21,7 +21,7 @@ use super::rounds::exchange::{self, Begin};
 use super::rounds::undo::{Log, LogWriter, Recorder};
 use super::rounds::{Applier, Tree};
 use super::{Channel, Message, PassError, Space};
-use crate::base::collections::BTreeMap;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::host::disk::state_file;
@@ -29,7 +29,7 @@ use crate::host::os::tree::remove_tree;
 use crate::model::encoding::wire::Kind;
 use crate::model::restore_point::{self, Point, Reason};
 use crate::model::service::Labels;
-use crate::model::standby::{Round, Size, Summary};
+use crate::model::standby::{ReportedCopy, Round, Size, Summary};
 
 const STATE_VERSION: u16 = 1;
 
@@ -48,6 +48,7 @@ pub(crate) type Members = BTreeMap<String, Member>;
 pub(crate) struct State {
     /// The standby whose round has ended last.
     pub(crate) id: u64,
+    pub(crate) name: String,
     pub(super) holder: Option<NodeId>,
     pub(crate) members: Members,
     /// Of the last round that changed something.
@@ -56,6 +57,8 @@ pub(crate) struct State {
     pub(crate) points: Vec<Point>,
     /// The promotion that has begun to take the files.
     pub(crate) promotion: Option<u64>,
+    /// Damage has destroyed the points, and no round has ended since.
+    pub(super) is_damaged: bool,
 }
 
 /// What a standby remembers between rounds.
@@ -81,7 +84,7 @@ impl Replica {
             match state_file::read(&directory.join("state"), Kind::STANDBY_STATE, STATE_VERSION) {
                 Err(error) if error.is_damage() => {
                     log_chain!(error, error, "a standby copy has lost its restore points");
-                    None
+                    Some(State { is_damaged: true, ..State::default() })
                 }
                 result => result.map_err(|error| PassError::Failed(error_chain::format(&error)))?,
             };
@@ -122,6 +125,8 @@ impl Replica {
         let is_known = begin.continues(std::mem::take(&mut memory.token))
             && memory.context == (self.newest(), names.clone());
         if !is_known {
+            // The last round may have failed for lack of space, and the limit may be lower now.
+            self.limit_history(round, &self.state.clone(), reserve);
             self.prepare_comparison(&names)?;
             memory.size = self.tree(&names).size()?;
         }
@@ -150,11 +155,7 @@ impl Replica {
                 self.save()?;
             }
             memory.source_clock = summary.source_clock;
-            log_err!(
-                warn,
-                self.limit_history(round, &before, &space),
-                "cannot thin the history of {names:?}"
-            );
+            self.limit_history(round, &before, reserve);
         }
         (memory.token, memory.context) = (begin.next_token, (self.newest(), names));
         channel.send(&Message::Accept)
@@ -188,9 +189,8 @@ impl Replica {
         let (Some(point), Some(log)) = (newest, self.open_log()?) else {
             return Err(PassError::Failed("the standby has no complete copy".to_owned()));
         };
-        let tree = self.tree(&point.data);
-        log.roll_back(&tree)?;
-        let (found, expected) = (tree.size()?, self.state.summary.size);
+        self.roll_back(log)?;
+        let (found, expected) = (self.tree(&point.data).size()?, self.state.summary.size);
         if found != expected {
             return Err(PassError::Failed(format!(
                 "the standby copy is damaged: it has {} files with {} bytes instead of {} with {}; \
@@ -203,6 +203,14 @@ impl Replica {
             )));
         }
         Ok(point)
+    }
+
+    /// `None` during the first copy, and while a promotion has yet to take some files.
+    pub(crate) fn into_report(self) -> Option<ReportedCopy> {
+        let State { id, name, holder, members, promotion, .. } = self.state;
+        let holder =
+            holder.filter(|_| promotion.is_none() || !self.directory.join("data").exists())?;
+        Some(ReportedCopy { id, name, holder, data: members.keys().cloned().collect(), promotion })
     }
 
     pub(crate) fn has_unfinished_round(&self) -> bool {
@@ -226,22 +234,34 @@ impl Replica {
         for name in names.iter().chain(&old) {
             create_dir(&self.member_dir(name)).map_err(self.failed())?;
         }
-        let log = self.open_log().ok().flatten().filter(Log::is_intact);
-        let tree = self.tree(&old);
-        let is_restored = log.map(|log| log.roll_back(&tree)).transpose()?.is_some();
-        if is_restored && tree.size()? == self.state.summary.size {
-            return Ok(());
+        let directory = self.state.points.last().map(|it| self.log(it).directory);
+        if directory.map_or(Ok(false), |it| it.try_exists()).map_err(self.failed())?
+            && let Some(log) = self.open_log()?
+            && log.is_intact()?
+        {
+            self.roll_back(log)?;
+            if self.tree(&old).size()? == self.state.summary.size {
+                return Ok(());
+            }
         }
         if self.newest().is_some() {
-            if self.state.promotion.is_none() {
+            let is_damaged = self.state.promotion.is_none();
+            if is_damaged {
                 log::error!(
                     "the standby copy of {old:?} is damaged: copying it again, without its history"
                 );
             }
-            self.state = State::default();
+            self.state = State { name: self.state.name.clone(), is_damaged, ..State::default() };
             self.save()?;
         }
         remove_tree(&self.directory.join("undo")).map_err(self.failed())
+    }
+
+    /// The unfinished round may also have changed a volume that only earlier points have.
+    fn roll_back(&self, log: Log) -> Result<(), PassError> {
+        let names = BTreeSet::from_iter(self.state.points.iter().flat_map(|it| &it.data).cloned());
+        names.iter().try_for_each(|it| create_dir(&self.member_dir(it))).map_err(self.failed())?;
+        log.roll_back(&self.tree(&Vec::from_iter(names)))
     }
 
     /// Records the round in the state, unless it equals the newest point.
@@ -269,8 +289,9 @@ impl Replica {
         }
         let time =
             restore_point::next_time(&self.state.points, round.started, summary.captured_after);
-        let point =
-            Point { number, time, ended: time, reason: round.reason, data, segments: 0, bytes: 0 };
+        let reason =
+            if std::mem::take(&mut self.state.is_damaged) { Reason::Repair } else { round.reason };
+        let point = Point { number, time, ended: time, reason, data, segments: 0, bytes: 0 };
         create_dir(&self.log(&point).directory).map_err(self.failed())?;
         self.state.summary = summary;
         self.state.points.push(point);

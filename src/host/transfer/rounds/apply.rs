@@ -2,10 +2,10 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use super::blocks::offset;
-use super::{Change, Sink, Tree, stamp};
+use super::{Change, Sink, Tree, links, stamp};
 use crate::archive::descriptor_path;
 use crate::host::transfer::metadata::{Metadata, kind_of};
 use crate::host::transfer::protocol::FileKind;
@@ -44,7 +44,14 @@ impl<'a> Applier<'a> {
             return Err(io::Error::other("it is neither a directory nor a regular file"));
         }
         let (file, stat) = match location.open()? {
-            Some((file, stat)) if is_kept(&file, &stat, kind)? => (file, stat),
+            Some((file, stat)) if is_kept(&file, &stat, kind)? => {
+                if stat.is_file() && stat.nlink() > 1 {
+                    links::detach(&location, &file)?;
+                    location.open()?.ok_or(io::ErrorKind::NotFound)?
+                } else {
+                    (file, stat)
+                }
+            }
             existing => {
                 location.change(&|directory, name| {
                     existing.iter().try_for_each(|_| remove(directory, name))?;

@@ -3,10 +3,13 @@
 //! A copy stores each further name of a file as a placeholder: a symbolic link with the file's
 //! first path. Every path can then be changed and restored independently of the others.
 
+use std::fs::File;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 
-use rustix::fs::{AtFlags, linkat, renameat};
+use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, renameat};
 
+use super::tree::{self, Location};
 use super::{Change, Sink, Tree};
 use crate::base::collections::BTreeMap;
 use crate::host::transfer::PassError;
@@ -44,6 +47,18 @@ pub(crate) fn join(tree: &Tree) -> Result<(), PassError> {
         })?;
     }
     Ok(())
+}
+
+/// Replaces a regular file with a copy, so that a write does not reach its names outside the tree.
+pub(super) fn detach(location: &Location, file: &File) -> io::Result<()> {
+    location.change(&|directory, name| {
+        remove(directory, TEMPORARY)?;
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+        let mut copy = File::from(openat(directory, TEMPORARY, flags, Mode::RUSR | Mode::WUSR)?);
+        io::copy(&mut tree::read(file)?, &mut copy)?;
+        copy.sync_data()?;
+        Ok(renameat(directory, TEMPORARY, directory, name)?)
+    })
 }
 
 /// Emits the changes that replace the hard links of a volume with placeholders.

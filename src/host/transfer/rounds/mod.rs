@@ -121,3 +121,24 @@ pub(crate) fn copy(tree: &Tree, sink: &mut dyn Sink) -> Result<(), PassError> {
 fn elapsed(start: Instant) -> Span {
     Span(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_of_the_clock_makes_the_next_pass_read_every_file() {
+        // Files on a tmpfs get no stamps.
+        let name = format!("skep-clock-step-{}", std::process::id());
+        let path = std::env::current_exe().unwrap().with_file_name(name);
+        std::fs::write(&path, "row").unwrap();
+        let (tree, mut index) = (Tree::default().with("data", path.clone()), Index::default());
+        std::thread::sleep(Duration::from_millis(40));
+        let are_clean = [0, 0, 3_600_000_000, 0, -500_000].map(|step| {
+            index.clock_offset += step;
+            scan(&tree, &mut index, &mut change::Discard, None).unwrap().is_clean
+        });
+        std::fs::remove_file(path).unwrap();
+        assert_eq!(are_clean, [false, true, false, true, false]);
+    }
+}

@@ -164,15 +164,19 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         segments: 4,
         bytes: 5,
     };
-    let points =
-        [Reason::Interval, Reason::Update, Reason::Restore, Reason::Replacement].map(point).into();
+    let points = {
+        use Reason::*;
+        [Interval, Update, Restore, Replacement, Deletion, Repair].map(point).into()
+    };
     let state = State {
         id: 1,
+        name: "db".into(),
         holder: Some(holder),
         members: [("db".into(), member)].into(),
         summary,
         points,
         promotion: Some(2),
+        is_damaged: true,
     };
     let encoded = messages.iter().map(postcard::to_stdvec).chain([postcard::to_stdvec(&state)]);
     let lines = encoded

@@ -31,6 +31,8 @@ const NAME: &str = "data";
 
 struct Pair {
     trees: Trees,
+    /// The group's only member.
+    name: &'static str,
     index: Index,
     memory: Memory,
     seconds: u64,
@@ -39,6 +41,7 @@ struct Pair {
     pause_max: Duration,
     sent: usize,
     history_bytes: u64,
+    may_commit: bool,
 }
 
 impl Pair {
@@ -51,6 +54,7 @@ impl Pair {
         let (index, memory) = (Index::new().unwrap(), Memory::default());
         Self {
             trees,
+            name: NAME,
             index,
             memory,
             seconds: 0,
@@ -59,6 +63,7 @@ impl Pair {
             pause_max: Duration::from_secs(60),
             sent: 0,
             history_bytes: u64::MAX,
+            may_commit: true,
         }
     }
 
@@ -77,7 +82,7 @@ impl Pair {
             history_bytes: self.history_bytes,
         };
         let (tree, mut replica) =
-            (Tree::default().with(NAME, self.trees.source.clone()), self.replica());
+            (Tree::default().with(self.name, self.trees.source.clone()), self.replica());
         let source = Source {
             tree: &tree,
             while_paused,
@@ -85,10 +90,10 @@ impl Pair {
             spool_dir: &self.trees.base,
         };
         let (sending, receiving) = UnixStream::pair().unwrap();
-        let (memory, reserve) = (&mut self.memory, self.reserve);
+        let (memory, reserve, name) = (&mut self.memory, self.reserve, self.name);
         std::thread::scope(|scope| {
             let receiver = scope.spawn(move || {
-                let members = Members::from([(NAME.to_owned(), <_>::default())]);
+                let members = Members::from([(name.to_owned(), <_>::default())]);
                 replica.receive(
                     (1, &round),
                     members,
@@ -107,7 +112,7 @@ impl Pair {
                 source,
                 &mut self.index,
                 &mut Channel::new(&mut &sending, &mut wire),
-                &|| Ok(()),
+                &|| if self.may_commit { Ok(()) } else { Err(PassError::Busy(String::new())) },
             );
             self.sent = wire.bytes.len();
             sending.shutdown(Shutdown::Both).unwrap();
@@ -125,6 +130,13 @@ impl Pair {
             Ok(())
         })?;
         Ok(has_paused.get())
+    }
+
+    /// Runs a round that sends all changes, and does not end.
+    fn suspend(&mut self) {
+        self.may_commit = false;
+        self.round().unwrap_err();
+        self.may_commit = true;
     }
 
     /// Applies the history twice, as after a crash.
@@ -179,13 +191,19 @@ fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
                 _ => {}
             }
             let instant = RefCell::new(without_holes(&source));
+            let has_paused = Cell::new(false);
             let result = pair.round_with(&|work| {
+                has_paused.set(true);
                 change(4);
                 instant.replace(without_holes(&source));
                 work();
                 change(2);
                 Ok(())
             });
+            // Timing decides whether a round pauses, but must not change the seed's later draws.
+            if !has_paused.get() {
+                [4, 2].into_iter().for_each(change);
+            }
             if let Err(error) = result {
                 let causes = ["connection was lost", "disk space", "pause reached"];
                 assert!(
@@ -285,7 +303,8 @@ fn a_damaged_log_or_copy_is_refused_and_the_next_comparison_repairs_the_copy() {
     File::open(pair.trees.source.join("db")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     assert!(pair.round().unwrap_err().to_string().contains("has lost files"));
     pair.round().unwrap();
-    assert_eq!(pair.replica().require_complete().unwrap().number, 1, "the history is dropped");
+    let first = pair.replica().require_complete().unwrap().clone();
+    assert_eq!((first.number, first.reason), (1, Reason::Repair), "the history is dropped");
 }
 
 #[test]
@@ -319,4 +338,74 @@ fn a_deletion_beyond_the_size_of_the_history_can_be_undone() {
     fs::remove_file(pair.trees.source.join("db")).unwrap();
     pair.round().unwrap();
     assert_eq!(pair.restored(1), before);
+}
+
+#[test]
+fn an_unfinished_round_keeps_the_history_of_a_volume_that_returns_to_its_group() {
+    let mut pair = Pair::new("rounds-return");
+    fs::write(pair.trees.source.join("db"), "one").unwrap();
+    let before = without_holes(&pair.trees.source);
+    pair.round().unwrap();
+    pair.name = "other";
+    pair.round().unwrap();
+    pair.name = NAME;
+    fs::remove_file(pair.trees.source.join("db")).unwrap();
+    pair.suspend();
+    pair.replica().require_complete().unwrap();
+    assert_eq!(pair.restored(1), before);
+}
+
+#[test]
+fn a_rollback_deletes_the_new_files_before_it_writes_the_old_ones() {
+    use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+    let mut pair = Pair::new("rounds-rollback");
+    let [old, new] = ["a", "b"].map(|it| pair.trees.source.join(it));
+    fs::write(&old, "one").unwrap();
+    pair.round().unwrap();
+    fs::rename(old, new).unwrap();
+    pair.suspend();
+    let watch = inotify::init(CreateFlags::NONBLOCK).unwrap();
+    inotify::add_watch(&watch, pair.copied(""), WatchFlags::CREATE | WatchFlags::DELETE).unwrap();
+    pair.replica().require_complete().unwrap();
+    let mut buffer = [std::mem::MaybeUninit::uninit(); 512];
+    assert_eq!(inotify::Reader::new(&watch, &mut buffer).next().unwrap().file_name(), Some(c"b"));
+}
+
+#[test]
+fn a_read_error_does_not_discard_the_history() {
+    let mut pair = Pair::new("rounds-read-error");
+    pair.round().unwrap();
+    fs::create_dir(pair.trees.target.join("undo/1/0")).unwrap();
+    pair.memory = Memory::default();
+    pair.round().unwrap_err();
+    assert_eq!(pair.replica().state.points[0].reason, Reason::Interval);
+}
+
+#[test]
+fn a_lower_limit_frees_the_history_of_a_full_disk() {
+    let mut pair = Pair::new("rounds-full");
+    for (text, reserve) in [("one", 0), ("two", 0), ("three", u64::MAX)] {
+        fs::write(pair.trees.source.join("db"), text).unwrap();
+        pair.reserve = reserve;
+        assert_eq!(pair.round().is_ok(), reserve == 0);
+    }
+    pair.history_bytes = 0;
+    pair.round().unwrap_err();
+    assert!(!pair.trees.target.join("undo/1").exists());
+}
+
+#[test]
+fn a_restore_does_not_change_a_hard_link_outside_the_data() {
+    let mut pair = Pair::new("rounds-outside-link");
+    let path = pair.trees.source.join("db");
+    for first in [1, 2] {
+        fs::write(&path, [[first; 16_384], [7; 16_384]].concat()).unwrap();
+        pair.round().unwrap();
+    }
+    let (replica, outside) = (pair.replica(), pair.trees.base.join("link"));
+    fs::hard_link(pair.copied("db"), &outside).unwrap();
+    let tree = replica.tree(&[NAME.to_owned()]);
+    replica.rewind(replica.point(1).unwrap(), &mut Applier::for_replay(&tree)).unwrap();
+    let [inside, outside] = [pair.copied("db"), outside].map(|it| fs::read(it).unwrap());
+    assert_eq!((inside[0], inside[20_000], outside[0]), (1, 7, 2));
 }

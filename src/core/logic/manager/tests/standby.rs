@@ -185,3 +185,37 @@ fn an_election_does_not_renew_the_maximum_age() {
         assert_eq!(swarm.standby().copied.freshness, freshness, "without pi{down}");
     }
 }
+
+#[test]
+fn a_lost_volume_fails_over_only_if_a_task_needs_it() {
+    for (replicas, holder) in [(0, 1), (1, 2)] {
+        let (mut swarm, coordinator) = (Swarm::with_standby(DELAY), &mut Coordinator::default());
+        swarm.0.update_service("db", |it| it.mode = Mode::Replicated { replicas });
+        swarm.describe(1, Vec::new(), &[]);
+        swarm.run_workers();
+        swarm.coordinate(coordinator, 20, Some(&Action::OnHolder(NodeAction::CheckDisk)));
+        assert_eq!(swarm.claims("data").0, [holder]);
+    }
+}
+
+#[test]
+fn a_removed_volume_is_created_again_on_its_holder() {
+    let mut swarm = Swarm::with_standby(None);
+    let id = swarm.0.task("db.1").service;
+    swarm.execute(Command::RemoveService { id }).unwrap();
+    swarm.run_workers();
+    swarm.describe(1, Vec::new(), &[11]);
+    assert!(swarm.claims("data").0.is_empty());
+    let constraints = vec!["node.hostname==pi1".to_owned()];
+    swarm.create("load", &[], |it| it.task.placement.constraints = constraints.clone());
+    swarm.create("db", &["data"], |_| {});
+    swarm.assert_runs_on(&["db"], "pi1");
+}
+
+#[test]
+fn a_disk_that_fails_between_two_rounds_fails_over_before_the_next() {
+    let (mut swarm, coordinator) = (Swarm::with_standby(DELAY), &mut Coordinator::default());
+    swarm.coordinate(coordinator, 2, None);
+    swarm.coordinate(coordinator, 25, Some(&Action::OnHolder(NodeAction::CheckDisk)));
+    assert_eq!(swarm.standby().phase, Phase::Stopping(Goal::Failover));
+}

@@ -20,6 +20,7 @@ use crate::logic::manager::io::{
 };
 use crate::logic::manager::wire;
 use crate::logic::manager::wire::{CommandResponse, ForwardedCommand};
+use crate::logic::restore::LocalState;
 use crate::model::as_written::AsWritten;
 use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL};
 use crate::model::encoding::wire::WireError;
@@ -515,7 +516,7 @@ fn standby_record(phase: standby::Phase) -> Standby {
         freshness: Freshness::Current,
     };
     let (name, node, error) = ("data".to_owned(), NodeId::new(3), "reason".to_owned());
-    Standby { id: 300, step: 301, name, node, settings, copied, phase, error }
+    Standby { id: 300, step: 301, name, node, settings, copied, phase, error, is_unconfirmed: true }
 }
 
 fn standby_commands() -> Vec<StandbyCommand> {
@@ -549,6 +550,12 @@ fn level_9_messages() {
         let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
         golden.add(&name, &record, encode, |it| Standby::decode(it).map_err(CodecError::Wire));
     }
+    let Standby { id, name, copied: Copied { holder, data, .. }, step, .. } =
+        standby_record(standby::Phase::Copying);
+    let copy = standby::ReportedCopy { id, name, holder, data, promotion: Some(step) };
+    let state = LocalState { standby_copies: vec![copy], ..LocalState::default() };
+    assert_eq!(state.encode(8), LocalState::default().encode(8));
+    golden.add("local_state", &state, LocalState::encode, LocalState::decode);
     let claimed =
         ClaimedCopy { stamp: Stamp { id: 300, generation: 2 }, generation: 3, has_standby: true };
     let claims = Some([("data".to_owned(), claimed)].into());

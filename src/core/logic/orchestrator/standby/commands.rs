@@ -58,7 +58,12 @@ fn add(
     // After a promotion, the node that a script or a Compose file names is the holder.
     existing.retain(|it| node.is_none_or(|node| node == it.node || node == it.copied.holder));
     if !existing.is_empty() {
-        return existing.into_iter().try_for_each(|it| put(tx, Standby { settings, ..it }));
+        return existing.into_iter().try_for_each(|mut it| {
+            if it.phase == Phase::Copying {
+                it.error.clear();
+            }
+            put(tx, Standby { settings, is_unconfirmed: false, ..it })
+        });
     }
     if tx.standbys().len() >= STANDBYS_MAX {
         return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one"));
@@ -91,6 +96,7 @@ fn add(
             copied,
             phase: Phase::Copying,
             error: String::new(),
+            is_unconfirmed: false,
         };
         let plan = Plan::of(tx.store, &record);
         let is_deleting = tx.standbys().iter().any(|it| it.node == node && it.name == name);
@@ -195,7 +201,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
             tx.set_standby(record.id, None);
             (record.id, record.copied.holder, record.node) = (next_step(tx), record.node, holder);
             (record.copied.freshness, record.error) = (Freshness::Incomplete, String::new());
-            enter(tx, record, Phase::Copying)
+            enter(tx, Standby { is_unconfirmed: false, ..record }, Phase::Copying)
         }
         Phase::Copying | Phase::Restoring | Phase::Removing => abort(tx, record, String::new()),
     }

@@ -96,11 +96,6 @@ pub(in crate::logic::orchestrator) fn group_members<'a>(
 /// whether there were any.
 pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
     let mode = tx.service().spec.mode;
-    let accepts_tasks = |id: &NodeId| {
-        let is_active =
-            tx.store.node(*id).is_some_and(|it| it.spec.availability == Availability::Active);
-        is_active && tx.node_state(*id) == NodeState::Ready
-    };
     let is_separated = |task: &Task| {
         task.is_active()
             && task.is_assigned()
@@ -109,7 +104,10 @@ pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
             && named_mounts(&task.spec).any(|mount| mount.is_shared_tmpfs(mode))
             && !is_on_claimed_node(tx, task)
             && locate(tx, task).ok().flatten().is_some_and(|location| {
-                location.nodes.iter().all(|node| Some(*node) != task.node && accepts_tasks(node))
+                location
+                    .nodes
+                    .iter()
+                    .all(|node| Some(*node) != task.node && accepts_tasks(tx, *node))
             })
     };
     let stopped: Vec<_> = ids.iter().filter(|id| tx.task(**id).is_some_and(is_separated)).collect();
@@ -156,7 +154,7 @@ impl Location {
         };
         let reason = match (tx.node_state(node.id), node.spec.availability) {
             (NodeState::Down, _) => &format!("is down{}", promote.unwrap_or_default()),
-            (_, Availability::Drain) => "is drained",
+            (_, Availability::Drain) => &format!("is drained{}", promote.unwrap_or_default()),
             (_, Availability::Pause) => "is paused",
             (NodeState::Unknown, _) => "is not connected",
             _ if !satisfies_constraints(node, &task.spec.placement.constraints) => {
@@ -225,6 +223,11 @@ fn pinned_node(tx: &Transaction<'_>) -> Option<Location> {
     Some(Location { description, name: None, nodes: vec![node] })
 }
 
+fn accepts_tasks(tx: &Transaction<'_>, id: NodeId) -> bool {
+    tx.store.node(id).is_some_and(|it| it.spec.availability == Availability::Active)
+        && tx.node_state(id) == NodeState::Ready
+}
+
 /// Whether the task's constraints admit the node. They can separate services that use one name.
 fn allows(tx: &Transaction<'_>, task: &Task, id: NodeId) -> bool {
     let constraints = &task.spec.placement.constraints;
@@ -276,5 +279,11 @@ fn nodes_with_data(
     local.retain(|node| data.makes_claim || is_available(tx, *node));
     let newest = local.iter().map(|node| generation_on(tx, *node, name)).max();
     local.retain(|node| Some(generation_on(tx, *node, name)) == newest);
+    // A new volume must not land on its standby's node, which may also have released files.
+    if local.is_empty() {
+        let holders = tx.standbys().iter().filter(|it| it.covers(name)).map(|it| it.copied.holder);
+        let mut holders = holders.filter(|node| !tx.volume(name).released.contains(node));
+        local.extend(holders.find(|node| accepts_tasks(tx, *node) && allows(tx, task, *node)));
+    }
     Ok(local)
 }

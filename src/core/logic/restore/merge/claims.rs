@@ -222,7 +222,7 @@ impl Merge {
         }
     }
 
-    fn put_volume(&mut self, name: &str, record: &VolumeRecord) {
+    pub(super) fn put_volume(&mut self, name: &str, record: &VolumeRecord) {
         if let Some(object) = volume_object(&self.store, name, record, None) {
             self.put(object);
         }

@@ -13,12 +13,15 @@
 //! | A task claimed its data           | The claim is stored, so that the node keeps checking it  |
 //! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
 //! | A drained node got tasks          | They are stored, and their services are held             |
+//! | A standby was added               | It is stored, and copies nothing until the user confirms |
+//! | A standby took over a bind source | The old node's tasks wait until the user chooses         |
 //! | A node joined                     | It is added as a worker                                  |
 //!
 //! A task that conflicts with an object of the backup is not stored, so its node stops it. The
 //! record lists it for the user, and its service is held if it has local data.
 
 mod claims;
+mod standbys;
 
 use std::sync::Arc;
 
@@ -96,6 +99,7 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
             }
         }
         merge.hold_waiting(&stored, &state.tasks);
+        merge.add_standbys(node.id, &state.standby_copies);
     }
     merge.mark_missing_volumes(&Node { description: node.description.clone(), ..stored });
     merge.record.pending.remove(&node.id);

@@ -27,8 +27,8 @@ use crate::host::transfer::replica::{Member, Members, Memory, Replica};
 use crate::host::transfer::rounds::{Index, Source, Tree, exchange};
 use crate::host::transfer::{Channel, Message, PassError};
 use crate::model::restore_point::Reason;
-use crate::model::standby::{NodeAction, NodeRequest, Round};
-use crate::model::volume::is_bind;
+use crate::model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
+use crate::model::volume::{describe, is_bind};
 
 const STANDBY_DIR: &str = "_standby";
 
@@ -65,12 +65,7 @@ impl Runtime {
         let volumes = &self.volumes;
         request.data.iter().filter(|it| !is_bind(it)).try_for_each(|it| check_name(it))?;
         let subject = match request.action {
-            CheckDisk => {
-                return request
-                    .data
-                    .iter()
-                    .try_for_each(|it| check_writable(&volumes.location(it)));
-            }
+            CheckDisk => return request.data.iter().try_for_each(|it| volumes.check_disk(it)),
             SendRound(_) | ReceiveRestore | ApplyRestore => format!("/holder/{}", request.id),
             _ => turn_name(&volumes.replica_dir(&request.name)),
         };
@@ -99,6 +94,7 @@ impl Runtime {
             volumes.check_claims(
                 data.iter().filter(|it| !is_bind(it)).cloned().collect::<Vec<_>>().as_slice(),
             )?;
+            volumes.check_not_restoring(request)?;
             let members = Vec::from_iter(data.iter().map(|name| volumes.member(name)));
             Ok((members, volumes.standbys.restores.load(Ordering::SeqCst)))
         };
@@ -122,6 +118,10 @@ impl Runtime {
         };
         let result = exchange::send(source, &mut sent.index, channel, &|| {
             let replaced = || PassError::Busy("the data was replaced during the round".to_owned());
+            if !volumes.has_persisted_standby(data) {
+                let reason = "the node with the data has not stored that it has a standby: check its disk space";
+                return Err(PassError::Busy(reason.to_owned()));
+            }
             if identify()? == identity { Ok(()) } else { Err(replaced()) }
         });
         volumes.standbys.sent.lock().insert(request.id, sent);
@@ -146,6 +146,23 @@ impl Volumes {
         self.standbys.sent.lock().retain(|_, it| it.data.iter().any(has_standby));
     }
 
+    /// The complete and the promoted copies on this node.
+    pub(crate) fn standby_copies(&self) -> Vec<ReportedCopy> {
+        self.replicas().filter_map(Replica::into_report).collect()
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = Replica> {
+        let entries = std::fs::read_dir(self.root.join(STANDBY_DIR)).into_iter().flatten();
+        entries.filter_map(|it| Replica::open(it.ok()?.path()).ok())
+    }
+
+    fn check_disk(&self, name: &str) -> Result<(), PassError> {
+        if self.has_lost(name) {
+            return Err(PassError::Failed(format!("{} is missing", describe(name))));
+        }
+        check_writable(&self.location(name))
+    }
+
     fn receive_round(
         &self,
         request: &NodeRequest,
@@ -168,6 +185,7 @@ impl Volumes {
                     .to_owned(),
             ));
         }
+        replica.state.name.clone_from(&request.name);
         let mut memory = self.standbys.received.lock().remove(&request.name).unwrap_or_default();
         let result = replica.receive((request.id, round), members, &mut memory, reserve(), channel);
         self.standbys.received.lock().insert(request.name.clone(), memory);

@@ -5,11 +5,13 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::base::id::TaskId;
 use crate::host::os::clock;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::mounts::require_mounted;
 use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::pause::Parents;
 use crate::host::runtime::volume::claims::new_stamp;
 use crate::host::runtime::volume::transfer::sync_dir;
 use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, remove_tree};
@@ -32,7 +34,8 @@ impl Runtime {
             return Err(PassError::Failed(reason.to_owned()));
         }
         super::check_writable(&replica.directory)?;
-        self.check_unused(&request.data)?;
+        // A mount of a parent directory keeps working when the files are replaced.
+        check_unused(&self.find_writers(&request.data, Parents::Ignored)?)?;
         for name in &request.data {
             if replica.state.id != request.id || !replica.state.members.contains_key(name) {
                 return Err(PassError::Failed(format!(
@@ -45,15 +48,6 @@ impl Runtime {
         Ok(replica)
     }
 
-    pub(super) fn check_unused(&self, data: &[String]) -> Result<(), PassError> {
-        match self.running_writers(data)?.first() {
-            Some(task) => Err(PassError::Failed(format!(
-                "task {task} can write to the files that would be replaced: stop its service"
-            ))),
-            None => Ok(()),
-        }
-    }
-
     pub(super) fn publish_copy(&self, request: &NodeRequest) -> Result<(), PassError> {
         let volumes = &self.volumes;
         let mut replica = Replica::open(volumes.replica_dir(&request.name))?;
@@ -62,11 +56,13 @@ impl Runtime {
             replica.state.promotion = Some(request.step);
             replica.save()?;
         }
-        // An earlier attempt has published those that are gone.
-        for name in request.data.iter().filter(|it| replica.member_dir(it).join(DATA_DIR).exists())
-        {
+        for name in &request.data {
             let (staged, tree) =
                 (replica.member_dir(name), replica.tree(std::slice::from_ref(name)));
+            // An earlier attempt has published those that are gone.
+            if !staged.join(DATA_DIR).try_exists().context("inspect", &staged)? {
+                continue;
+            }
             links::join(&tree)?;
             tree.sync()?;
             if is_bind(name) {
@@ -82,6 +78,8 @@ impl Runtime {
                 volumes.install(&staged, name, Stamp::of_move(request.step, name))?;
             }
         }
+        // An unfinished restore concerned the files that were set aside.
+        remove_tree(&volumes.restore_dir(request))?;
         sync_dir(&volumes.root)?;
         log_err!(warn, replica.clear(), "cannot delete the history of a promoted copy");
         Ok(())
@@ -135,6 +133,14 @@ impl Volumes {
         VolumeMetadata::default().write(&volume_dir)?;
         self.install(&volume_dir, &aside, new_stamp())
     }
+}
+
+pub(super) fn check_unused(writers: &[TaskId]) -> Result<(), PassError> {
+    writers.first().map_or(Ok(()), |task| {
+        Err(PassError::Failed(format!(
+            "task {task} can write to the files that would be replaced: stop its service"
+        )))
+    })
 }
 
 fn publish_bind(name: &str, staged: &Path, tree: &Tree) -> Result<(), PassError> {

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-use super::{STANDBY_DIR, reserve, turn_name};
+use super::{reserve, turn_name};
 use crate::host::os::clock;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::IoContext;
@@ -32,13 +32,10 @@ impl Runtime {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let (volumes, directory) = (&self.volumes, self.volumes.restore_dir(request));
-        self.check_unused(&request.data)?;
+        super::publish::check_unused(&self.running_writers(&request.data)?)?;
         request.data.iter().try_for_each(|it| super::check_writable(&volumes.location(it)))?;
         // A deposed leader must not replace the changes of a restore that has begun.
-        if fs::read_dir(&directory).into_iter().flatten().flatten().any(|it| {
-            it.file_name().to_str().and_then(|it| it.split('-').nth(1)?.parse().ok())
-                > Some(request.step)
-        }) {
+        if volumes.last_restore(request).is_some_and(|(_, step)| step > request.step) {
             return Err(PassError::Failed("a later restore has begun".to_owned()));
         }
         remove_tree(&directory)?;
@@ -46,7 +43,8 @@ impl Runtime {
         directory.ancestors().skip(1).take(2).try_for_each(sync_dir)?;
         let disk = File::open(&directory).context("open", &directory)?;
         let (mut space, mut bytes) = (Space::unsized_copy(&disk, reserve()), 0);
-        let mut changes = SegmentWriter::create(directory.join("staged"))?;
+        let mut changes =
+            SegmentWriter::create(directory.join(format!("staged-{}", request.step)))?;
         links::split(&volumes.live_tree(&request.data)?, &mut changes)?;
         loop {
             match channel.receive()? {
@@ -83,15 +81,21 @@ impl Volumes {
         channel.expect(&Message::Done)
     }
 
-    /// The file of the changes is named `staged`, then `applying-STEP`, `linking-STEP` and
-    /// `done-STEP`.
+    /// The file of the changes is named `staged-STEP`, then `applying-STEP`, `linking-STEP` and
+    /// `done-STEP`. The first has the step of the previous phase.
     pub(super) fn apply_restore(&self, request: &NodeRequest) -> Result<(), PassError> {
         let directory = self.restore_dir(request);
         let [applying, linking, done] = ["applying", "linking", "done"]
             .map(|it| directory.join(format!("{it}-{}", request.step)));
-        let (staged, has_begun) =
-            (directory.join("staged"), applying.exists() || linking.exists() || done.exists());
-        if !has_begun && !is_intact(&staged) {
+        // The files may be a mixture, so the leader must not give up.
+        let retry = |error: PassError| PassError::Busy(error.to_string());
+        let exists = |path: &PathBuf| {
+            path.try_exists().context("inspect", path).map_err(|it| retry(it.into()))
+        };
+        let has_begun = exists(&applying)? || exists(&linking)? || exists(&done)?;
+        let earlier = self.last_restore(request).map(|it| it.1).filter(|it| *it < request.step);
+        let staged = directory.join(format!("staged-{}", earlier.unwrap_or(0)));
+        if !has_begun && !is_intact(&staged)? {
             return Err(PassError::Failed(
                 "the changes of the restore are missing or damaged: restore again".to_owned(),
             ));
@@ -104,12 +108,12 @@ impl Volumes {
             if !has_begun {
                 rename(&staged, &applying)?;
             }
-            if applying.exists() {
+            if exists(&applying)? {
                 read_segment(&applying, &mut Applier::for_replay(&tree))?;
                 tree.sync()?;
                 rename(&applying, &linking)?;
             }
-            if linking.exists() {
+            if exists(&linking)? {
                 fs::write(&linking, "").context("write", &linking)?;
                 links::join(&tree)?;
                 tree.sync()?;
@@ -120,8 +124,7 @@ impl Volumes {
         self.standbys.restores.fetch_add(1, Ordering::SeqCst);
         let result = apply();
         self.standbys.restores.fetch_add(1, Ordering::SeqCst);
-        // The files may be a mixture, so the leader must not give up.
-        result.map_err(|error| PassError::Busy(error.to_string()))
+        result.map_err(retry)
     }
 
     /// The restore points that this node has of a volume or bind source, oldest first.
@@ -157,6 +160,8 @@ impl Volumes {
                 (Tree::default().with(name, data), File::open(&staged).context("open", &staged)?);
             let space = || Space::unsized_copy(&disk, reserve());
             rounds::copy(&replica.tree(&[name.to_owned()]), &mut Applier::new(&tree, space()))?;
+            let later = replica.state.points.iter().filter(|it| it.number >= number);
+            Space::check(&disk, None, later.map(|it| it.bytes).sum(), 0)?;
             replica.rewind(point, &mut Applier::for_replay(&tree))?;
             links::join(&tree)?;
             VolumeMetadata { created_us: clock::wall().0, ..<_>::default() }.write(&staged)?;
@@ -172,16 +177,60 @@ impl Volumes {
 
     /// The newest copy that has the name in its history.
     fn find_replica(&self, name: &str) -> Option<Replica> {
-        let entries = fs::read_dir(self.root.join(STANDBY_DIR)).ok()?.flatten();
-        let replicas = entries.filter_map(|it| Replica::open(it.path()).ok());
         let has_name =
             |it: &Replica| it.state.points.iter().flat_map(|it| &it.data).any(|it| it == name);
-        replicas
+        self.replicas()
             .filter(|it| it.state.promotion.is_none() && has_name(it))
             .max_by_key(|it| it.state.id)
     }
 
-    fn restore_dir(&self, request: &NodeRequest) -> PathBuf {
+    /// Refuses a deposed leader's round while the files are a mixture of two states.
+    pub(super) fn check_not_restoring(&self, request: &NodeRequest) -> Result<(), PassError> {
+        match self.last_restore(request) {
+            Some((stage, step))
+                if step > request.step && matches!(&*stage, "applying" | "linking") =>
+            {
+                Err(PassError::Busy("a restore is changing the files".to_owned()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The two parts of the name of the file with the changes.
+    fn last_restore(&self, request: &NodeRequest) -> Option<(String, u64)> {
+        fs::read_dir(self.restore_dir(request)).ok()?.find_map(|entry| {
+            let name = entry.ok()?.file_name();
+            let (stage, step) = name.to_str()?.split_once('-')?;
+            Some((stage.to_owned(), step.parse().ok()?))
+        })
+    }
+
+    pub(super) fn restore_dir(&self, request: &NodeRequest) -> PathBuf {
         self.root.join(RESTORES_DIR).join(Tree::key(&request.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::standby::NodeAction;
+
+    #[test]
+    fn a_late_request_neither_applies_nor_copies_a_later_restore() {
+        let root = std::env::temp_dir().join(format!("skep-late-restore-{}", std::process::id()));
+        let volumes = Volumes::for_test(root.clone());
+        let request = |step| {
+            let (name, action) = ("data".to_owned(), NodeAction::ApplyRestore);
+            NodeRequest { id: 1, step, name, data: Vec::new(), action, last_change: 0 }
+        };
+        let directory = volumes.restore_dir(&request(0));
+        fs::create_dir_all(&directory).unwrap();
+        SegmentWriter::create(directory.join("staged-5")).unwrap().finish().unwrap();
+        assert!(volumes.apply_restore(&request(4)).is_err());
+        volumes.apply_restore(&request(6)).unwrap();
+        volumes.check_not_restoring(&request(1)).unwrap();
+        fs::rename(directory.join("done-6"), directory.join("applying-6")).unwrap();
+        assert!(volumes.check_not_restoring(&request(1)).is_err());
+        fs::remove_dir_all(root).unwrap();
     }
 }

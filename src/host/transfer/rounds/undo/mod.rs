@@ -44,8 +44,13 @@ impl Log {
             .sum()
     }
 
-    pub(crate) fn is_intact(&self) -> bool {
-        self.paths().all(|path| is_intact(&path))
+    pub(crate) fn is_intact(&self) -> Result<bool, PassError> {
+        self.paths().try_fold(true, |all, path| Ok(all && is_intact(&path)?))
+    }
+
+    /// Deletes the segments from this one on.
+    pub(crate) fn truncate(&self, segments: u32) -> std::io::Result<()> {
+        self.paths().skip(segments as usize).try_for_each(std::fs::remove_file)
     }
 
     /// Emits the changes that restore the earlier state.
@@ -55,6 +60,8 @@ impl Log {
 
     /// Restores the earlier state and empties the log. Each segment's space is free for the next.
     pub(crate) fn roll_back(self, tree: &Tree) -> Result<(), PassError> {
+        // The disk may have no room for both the old files and the new ones.
+        self.replay(&mut Shrinker(Applier::for_replay(tree)))?;
         for path in self.paths().rev() {
             read_segment(&path, &mut Applier::for_replay(tree))?;
             tree.sync()?;
@@ -67,6 +74,21 @@ impl Log {
 
     fn paths(&self) -> impl DoubleEndedIterator<Item = PathBuf> {
         (0..self.segments).map(|number| self.directory.join(number.to_string()))
+    }
+}
+
+/// Applies only the changes that free disk space.
+struct Shrinker<'a>(Applier<'a>);
+
+impl Sink for Shrinker<'_> {
+    fn write(&mut self, change: Change, _: &[u8]) -> Result<(), PassError> {
+        let frees_space = match &change {
+            Change::Put { path, kind: FileKind::Regular { size }, .. } => {
+                self.0.tree.open(path)?.is_some_and(|(_, it)| it.is_file() && it.len() > *size)
+            }
+            other => matches!(other, Change::Remove { .. } | Change::EndOfPass),
+        };
+        if frees_space { self.0.write(change, &[]) } else { Ok(()) }
     }
 }
 

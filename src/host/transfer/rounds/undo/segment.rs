@@ -70,21 +70,25 @@ fn temporary(path: &Path) -> PathBuf {
     path.with_file_name("unfinished")
 }
 
-pub(crate) fn is_intact(path: &Path) -> bool {
-    let Ok(file) = File::open(path) else { return false };
+/// An error says nothing about the file, because its cause may pass.
+pub(crate) fn is_intact(path: &Path) -> Result<bool, PassError> {
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        result => result.map_err(|error| failed(path, &error))?,
+    };
     let (mut reader, mut checksum) =
         (BufReader::with_capacity(BUFFER_BYTES, file), crc32fast::Hasher::new());
-    while let Ok(bytes @ [_, ..]) = reader.fill_buf() {
+    while let bytes @ [_, ..] = reader.fill_buf().map_err(|error| failed(path, &error))? {
         checksum.update(bytes);
         let length = bytes.len();
         reader.consume(length);
     }
-    checksum.finalize() == RESIDUE
+    Ok(checksum.finalize() == RESIDUE)
 }
 
 /// Emits nothing of a damaged file.
 pub(crate) fn read_segment(path: &Path, sink: &mut dyn Sink) -> Result<(), PassError> {
-    if !is_intact(path) {
+    if !is_intact(path)? {
         return Err(PassError::Failed(format!(
             "{path:?} is missing or damaged, so the states before it cannot be restored"
         )));
