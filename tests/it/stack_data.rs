@@ -281,6 +281,10 @@ fn a_file_asks_for_a_standby_of_a_bind_source_and_its_group() {
     });
     fs::write(on_disk(manager, "db/file"), "newer").unwrap();
     put_file(worker, "db");
+    run(
+        manager,
+        "service create -q --name agent --constraint node.role==worker --mount type=bind,src=/,dst=/host skep/hello",
+    );
     run(manager, "volume promote -f app_a");
     let task = wait_on(&cluster, "app_db", 1);
     let read = |it: std::io::Result<fs::DirEntry>| {

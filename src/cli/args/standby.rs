@@ -110,7 +110,7 @@ pub struct History {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "restore", note = "VOLUME|PATH")]
 pub struct Restore {
-    /// use the last point up to this time (e.g. "2026-01-02T13:23:37") or age (e.g. "42m")
+    /// use the last point up to this time (e.g. "2026-01-02T13:23:37") or age (e.g. "42m" or "3d")
     #[argh(option, arg_name = "string")]
     pub at: Option<String>,
     /// do not prompt for confirmation

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
+use super::volume_moves::{file, run};
 use super::{Cluster, address};
 use crate::backup::{path_in, with_passphrase};
 use crate::node::{Node, run_checked};
@@ -204,6 +205,12 @@ fn workers_behind_nat_are_full_members() {
         (manager.skep(&["volume", "move", "data", &ids[1]]).code == 0).then_some(())
     });
     assert_eq!(first.nodes[1].ok(&["volume", "ls", "-q"]), "data");
+    run(manager, "service create -d --name db --mount src=data,dst=/data skep/hello");
+    manager.wait_running("db", 1);
+    std::fs::write(file(&first.nodes[1], "data", "row"), "copied").unwrap();
+    run(manager, &format!("volume standby add --max-pause 20s --node {} data", ids[2]));
+    run(manager, "volume promote -f data");
+    assert_eq!(std::fs::read(file(&second.nodes[0], "data", "row")).unwrap(), b"copied");
 
     // The mappings change, with and without a new public address.
     first.set_public_address(3);

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::volume_moves::{assert_fails, file, run, wait_for_writer, writer_on_a_worker};
 use super::{Cluster, task_nodes};
+use crate::backup::{path_in, with_passphrase};
 use crate::crash_recovery::power_cut;
 use crate::node::{Node, run_checked};
 
@@ -26,6 +27,22 @@ fn add(cluster: &Cluster, options: &str) {
         &cluster.nodes[0],
         &format!("volume standby add --node {} {options} --max-pause 20s data", cluster.id(2)),
     );
+}
+
+/// A stall can end a lease, so the task may restart more than once.
+fn add_with_failover(cluster: &Cluster) {
+    add(cluster, "--interval 1s --failover-after 10s");
+    cluster.nodes[0].wait("the task restarts with a lease", || {
+        let has_restarted = read(&cluster.nodes[1], "data", "log").matches("start").count() > 1;
+        (has_restarted && standby(&cluster.nodes[0])["Problem"].is_null()).then_some(())
+    });
+}
+
+fn wait_for_takeover(cluster: &Cluster) {
+    let (manager, expected) = (&cluster.nodes[0], [cluster.id(2)]);
+    manager.wait("the task runs on the standby", || {
+        (task_nodes(manager, "db") == expected).then_some(())
+    });
 }
 
 fn read(node: &Node, volume: &str, name: &str) -> String {
@@ -91,23 +108,21 @@ fn a_promotion_loses_only_the_last_writes_and_the_old_node_keeps_them() {
     let aside = old.ok(&["volume", "ls", "-q", "--filter", "name=wal.replaced"]);
     assert_eq!([read(old, "wal", "row"), read(old, &aside, "row")], ["copied", "newer"]);
     run(manager, "volume standby rm -f data");
-    assert_eq!(
-        fs::read_dir(cluster.nodes[2].data_root().join("volumes/_standby")).unwrap().count(),
-        0
-    );
+    let copies = cluster.nodes[2].data_root().join("volumes/_standby");
+    manager.wait("the copy is deleted", || {
+        (fs::read_dir(&copies).unwrap().count() == 0).then_some(())
+    });
 }
 
 #[test]
 fn a_failover_stops_the_writer_that_is_cut_off_first() {
     let cluster = writer_on_a_worker();
     let [manager, old, new] = &cluster.nodes[..] else { panic!("three nodes") };
-    add(&cluster, "--interval 1s --failover-after 10s");
-    wait_for_writer(&cluster, 1, 2);
+    add_with_failover(&cluster);
     wait_for_round(manager);
     cluster.set_link(1, "down");
-    manager.wait("the failover", || {
-        read(new, "data", "log").ends_with("start\nstart\n").then_some(())
-    });
+    wait_for_takeover(&cluster);
+    assert!(read(new, "data", "log").starts_with("start\nstop\n"));
     assert_eq!(old.ok(&["ps", "-q"]), "");
 }
 
@@ -115,12 +130,11 @@ fn a_failover_stops_the_writer_that_is_cut_off_first() {
 fn a_read_only_disk_fails_over() {
     let cluster = writer_on_a_worker();
     let manager = &cluster.nodes[0];
-    add(&cluster, "--interval 1s --failover-after 10s");
-    wait_for_writer(&cluster, 1, 2);
+    add_with_failover(&cluster);
     let path = file(&cluster.nodes[1], "wal", "");
     run_checked(manager.command("mount").args(["-o", "bind,ro"]).args([&path, &path]));
     let failover =
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| wait_for_writer(&cluster, 2, 3)));
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| wait_for_takeover(&cluster)));
     run_checked(manager.command("umount").arg("-l").arg(&path));
     failover.unwrap();
 }
@@ -143,7 +157,7 @@ fn an_image_update_gets_a_restore_point_and_a_restore_can_be_undone() {
     fs::write(&row, "migrated").unwrap();
 
     let before_update = point("=before an image update");
-    assert_fails(manager, "volume restore -f --at 5h wal", "the oldest restore point is of");
+    assert_fails(manager, "volume restore -f --at 3d wal", "the oldest restore point is of");
     run(manager, &format!("volume restore -f --at {before_update} wal"));
     assert_eq!(
         (&*read(holder, "wal", "twin"), link.metadata().unwrap().nlink()),
@@ -200,4 +214,59 @@ fn a_standby_with_an_old_disk_image_is_not_promoted_as_current() {
     assert_fails(manager, "volume promote -f data", "older than its last round");
     manager.wait("it is behind", || (standby(manager)["State"] == "behind").then_some(()));
     run(manager, "volume promote -f data");
+}
+
+#[test]
+fn a_node_that_has_lost_a_volume_fails_over() {
+    let cluster = writer_on_a_worker();
+    let [_, old, new] = &cluster.nodes[..] else { panic!("three nodes") };
+    fs::write(file(old, "wal", "row"), "copied").unwrap();
+    add_with_failover(&cluster);
+    fs::rename(old.data_root().join("volumes/wal"), old.dir.join("lost")).unwrap();
+    wait_for_takeover(&cluster);
+    assert_eq!(read(new, "wal", "row"), "copied");
+}
+
+#[test]
+fn a_standby_that_is_newer_than_the_backup_is_found_and_can_be_promoted() {
+    let mut cluster = writer_on_a_worker();
+    let manager = &cluster.nodes[0];
+    let backup = path_in(manager, "backup");
+    let with_backup = |command| {
+        manager.ok(&with_passphrase(manager, &[command, &backup]).each_ref().map(String::as_str))
+    };
+    with_backup("backup");
+    fs::write(file(&cluster.nodes[1], "wal", "row"), "copied").unwrap();
+    add(&cluster, "--interval 1h");
+    run(manager, "leave --force");
+    with_backup("restore");
+    manager.wait("the standby is found", || {
+        standby(manager)["Problem"].as_str()?.contains("gets no rounds until").then_some(())
+    });
+    power_cut(&mut cluster.nodes[1]);
+    let manager = &cluster.nodes[0];
+    manager.wait("both nodes' states are known", || {
+        let states = run(manager, "node ls --format {{.ID}}={{.Status}}").out;
+        let has = |key: &str, state| {
+            states.contains(&format!("{}={state}", standby(manager)[key].as_str().unwrap()))
+        };
+        (has("HolderID", "Down") && has("NodeID", "Ready")).then_some(())
+    });
+    run(manager, "volume promote -f data");
+    assert_eq!(read(&cluster.nodes[2], "wal", "row"), "copied");
+    wait_for_takeover(&cluster);
+}
+
+#[test]
+fn a_promotion_fails_if_a_service_cannot_start_afterwards() {
+    let cluster = writer_on_a_worker();
+    let manager = &cluster.nodes[0];
+    let path = manager.dir.join("settings");
+    fs::create_dir(&path).unwrap();
+    let mount = format!("type=bind,ro,src={},dst=/settings", path.display());
+    run(manager, &format!("service update -d --no-resolve-image --mount-add {mount} db"));
+    wait_for_writer(&cluster, 1, 2);
+    add(&cluster, "--interval 1h");
+    fs::remove_dir(path).unwrap();
+    assert_fails(manager, "volume promote -f data", "service db has not started: ");
 }

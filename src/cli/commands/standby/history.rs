@@ -1,6 +1,6 @@
 //! `volume history` and `volume restore`.
 
-use super::{PATH, ask, fetch, find, names, normalize, watch};
+use super::{PATH, ask, fetch, find, names, normalize, services, watch};
 use crate::base::escape;
 use crate::base::units::human_size_3;
 use crate::cli::args::standby::{History, Restore};
@@ -62,8 +62,13 @@ impl Points {
     }
 
     fn at(&self, time: Option<&str>) -> Result<&RestorePoint, CliError> {
-        let seconds =
-            time.map(|it| parse_time("at", it, age::now(), age::local_zone)).transpose()?;
+        let days = time.and_then(|it| it.strip_suffix('d')?.parse::<u16>().ok());
+        let hours = days.map(|it| format!("{}h", u32::from(it) * 24));
+        let seconds = hours
+            .as_deref()
+            .or(time)
+            .map(|it| parse_time("at", it, age::now(), age::local_zone))
+            .transpose()?;
         let limit = seconds.and_then(|it| it.split('.').next()?.parse().ok()).unwrap_or(i64::MAX);
         let found = self
             .all
@@ -110,6 +115,14 @@ pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Re
         return ctx.print_line(new);
     }
     let standby = find(&ctx.client, &name, node)?;
+    for member in &standby.data {
+        if Points::fetch(&ctx.client, member, Some(&standby.node_id))?.all[0].number > number {
+            return Err(plain(format!(
+                "the restore point is older than {}: choose a later one, or use --into",
+                describe(member)
+            )));
+        }
+    }
     let text = format!(
         "This restarts the services of {} with the data of {time}.\nThe current state becomes a \
          restore point.",
@@ -128,6 +141,7 @@ pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Re
     if let Some(point) = points.iter().rfind(|it| it.reason == Reason::Restore.as_str()) {
         ctx.print_error(&format!("To undo this, restore again with --at {}", local_time(point)))?;
     }
+    services::wait_for_start(&standby, ctx)?;
     ctx.print_line(&name)
 }
 

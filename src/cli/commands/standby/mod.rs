@@ -1,6 +1,7 @@
 //! `volume standby` and `volume promote`. The leader does the work; the CLI starts and watches it.
 
 pub(super) mod history;
+mod services;
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -194,8 +195,13 @@ pub(super) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError>
             escape::single_line(&error)
         )));
     }
-    ctx.print_error(&format!("The data is now on {to}: 'skep service ls' shows whether its services start.\n{from} keeps \
-         its old files until you remove them."))?;
+    ctx.print_error(&format!(
+        "The data is now on {to}. {from} keeps its old files until you remove them."
+    ))?;
+    if standby.data.iter().any(|it| is_bind(it)) {
+        ctx.print_error(&format!("Edit the files of the bind sources on {to} from now on."))?;
+    }
+    services::wait_for_start(&standby, ctx)?;
     ctx.print_line(&name)
 }
 
@@ -289,7 +295,13 @@ fn no_standby(name: &str) -> CliError {
     plain(format!("{} has no standby: see 'skep volume standby ls'", describe(name)))
 }
 
+/// A volume's name never starts with a dot, so such a name is a relative path.
 fn normalize(name: &str) -> String {
+    if name.starts_with('.')
+        && let Ok(directory) = std::env::current_dir()
+    {
+        return clean_path(&directory.join(name).to_string_lossy());
+    }
     if is_bind(name) { clean_path(name) } else { name.to_owned() }
 }
 

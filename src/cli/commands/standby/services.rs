@@ -1,0 +1,54 @@
+//! Waits for the services that a promotion or a restore has stopped.
+
+use std::time::{Duration, Instant};
+
+use super::POLL_INTERVAL;
+use crate::base::escape;
+use crate::cli::client::Client;
+use crate::cli::client::query::Filters;
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::model::engine::standby::Standby;
+use crate::model::engine::task::Task;
+use crate::model::engine::volume::ClusterVolumeList;
+
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Fails if a service of the group has a task error and no container after [`START_TIMEOUT`].
+pub(super) fn wait_for_start(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    let start = Instant::now();
+    let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
+    let data = volumes.into_iter().chain(binds).filter(|it| it.claimed && standby.covers(&it.name));
+    let mut services = Vec::from_iter(data.flat_map(|it| it.services));
+    services.sort();
+    services.dedup();
+    for service in services {
+        while let Some(error) = obstacle(&ctx.client, &service)? {
+            if start.elapsed() < START_TIMEOUT {
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+            let text = format!("service {service} has not started");
+            let hint = format!("see 'skep service ps {service}'");
+            if !error.is_empty() {
+                return Err(plain(format!("{text}: {}: {hint}", escape::single_line(&error))));
+            }
+            ctx.print_error(&format!("WARNING: {text} yet: {hint}"))?;
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// `None` unless a task has yet to start. The text is its error or that of its predecessor, if any.
+fn obstacle(client: &Client, service: &str) -> Result<Option<String>, CliError> {
+    let path = Filters::default().with("service", service).append_to("/tasks")?;
+    let tasks: Vec<Task> = client.get(&path)?;
+    let is_wanted = |it: &&Task| matches!(&*it.desired_state, "ready" | "running");
+    let has_started = |it: &Task| matches!(&*it.status.state, "starting" | "running" | "complete");
+    Ok(tasks.iter().filter(is_wanted).find(|it| !has_started(it)).map(|task| {
+        let earlier = tasks.iter().filter(|it| it.slot == task.slot && !is_wanted(it));
+        let last = earlier.max_by_key(|it| &it.created_at).filter(|_| task.status.err.is_empty());
+        last.unwrap_or(task).status.err.clone()
+    }))
+}
