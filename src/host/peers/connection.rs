@@ -83,8 +83,8 @@ pub struct Sender {
 /// The receiving half.
 pub struct Receiver {
     half: ReadHalf<Stream>,
-    /// The first `filled` bytes are received but unparsed data. A cancelled read may leave padding
-    /// after them.
+    /// The first `filled` bytes are received but unparsed data. The rest stays initialised, because a
+    /// build that is optimised for size fills a `Vec` byte by byte.
     buffer: Vec<u8>,
     filled: usize,
     /// Read timeout.
@@ -341,10 +341,10 @@ impl Receiver {
             Err(WireError::Short { .. }) => return Ok(None),
             Err(err) => return Err(err.into()),
         };
-        self.buffer.drain(..length);
+        self.buffer.copy_within(length..self.filled, 0);
         self.filled -= length;
         if self.filled == 0 {
-            self.buffer.clear();
+            self.buffer.truncate(BUFFER_RETAINED_BYTES);
             self.buffer.shrink_to(BUFFER_RETAINED_BYTES);
         }
         if let Some(refusal) = self.authorization.as_ref().and_then(|it| it.check(self.phase)) {
@@ -357,8 +357,9 @@ impl Receiver {
     }
 
     async fn read(&mut self, limit: Duration) -> Result<(), ConnectionError> {
-        self.buffer.resize(self.filled + CHUNK_BYTES, 0);
-        let read = async { Some(self.half.read(&mut self.buffer[self.filled..]).await) };
+        let end = self.filled + CHUNK_BYTES;
+        self.buffer.resize(self.buffer.len().max(end), 0);
+        let read = async { Some(self.half.read(&mut self.buffer[self.filled..end]).await) };
         let tail = TIMEOUT_TAIL_MAX.min(limit / 4);
         let timeout = async {
             self.alarm.wait_for(limit - tail).await;

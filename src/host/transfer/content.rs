@@ -41,7 +41,7 @@ impl ChunkBuffer {
     pub(super) fn read(&mut self, file: &File, offset: u64, length: u32) -> io::Result<&[u8]> {
         let length = length as usize;
         if self.0.len() < length {
-            self.0.resize(length, 0);
+            self.0 = vec![0; length];
         }
         let (chunk, mut filled) = (&mut self.0[..length], 0);
         while filled < length {

@@ -36,6 +36,9 @@ use crate::model::standby::Summary;
 /// The most passes before the writers are paused.
 const PASSES_MAX: usize = 4;
 
+/// A pass that sends less has left little for the pause to copy.
+const SMALL_PASS_BYTES: u64 = 4 << 20;
+
 /// Why a round has not ended.
 #[derive(Debug)]
 pub(crate) enum RoundError {
@@ -93,6 +96,11 @@ impl Source<'_> {
             // No file has changed between the previous pass and the start of this one.
             if pass.is_clean {
                 return Ok(Summary { was_quiet: true, ..summary });
+            }
+            // The next pass would come too soon to stamp the new files, so the pause reads them anyway.
+            let is_quick = (elapsed(start).0 - summary.captured_after.0) < index.write_time / 2;
+            if pass.has_new_content && is_quick && pass.sent_bytes < SMALL_PASS_BYTES {
+                break;
             }
             if pass.sent_bytes >= std::mem::replace(&mut previous, pass.sent_bytes) / 2 {
                 break;

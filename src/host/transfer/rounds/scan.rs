@@ -34,6 +34,8 @@ const THREADS_MAX: usize = 4;
 pub(super) struct Pass {
     /// Every file still had its stamp.
     pub(super) is_clean: bool,
+    /// A file's content was too new for a stamp.
+    pub(super) has_new_content: bool,
     pub(super) sent_bytes: u64,
     size: Size,
     has_links: bool,
@@ -172,6 +174,7 @@ impl Scanner<'_> {
                 };
                 let is_written = !stat.is_file()
                     || status.stamp(now.saturating_sub(self.index.write_time), 0).is_some();
+                self.pass.has_new_content |= !is_written;
                 let stamp = stamp.filter(|_| is_written);
                 self.update(&file, kind, &status, stamp, entry)?;
             }

@@ -20,6 +20,7 @@ pub(crate) struct SegmentWriter {
     path: PathBuf,
     file: BufWriter<File>,
     checksum: crc32fast::Hasher,
+    frame: Vec<u8>,
 }
 
 impl SegmentWriter {
@@ -29,6 +30,7 @@ impl SegmentWriter {
             path,
             file: BufWriter::with_capacity(BUFFER_BYTES, file),
             checksum: <_>::default(),
+            frame: Vec::new(),
         })
     }
 
@@ -45,10 +47,10 @@ impl SegmentWriter {
     }
 
     fn append(&mut self, message: &Message, data: &[u8]) -> io::Result<()> {
-        let mut frame = Vec::new();
-        write_frame(&mut frame, message, data)?;
-        self.checksum.update(&frame);
-        self.file.write_all(&frame)
+        self.frame.clear();
+        write_frame(&mut self.frame, message, data)?;
+        self.checksum.update(&self.frame);
+        self.file.write_all(&self.frame)
     }
 }
 
