@@ -75,6 +75,15 @@ test("shows live logs of all nodes as text", async () => {
   await page.getByRole("button", { name: "Close" }).click();
 });
 
+test("shows the age of a standby", async () => {
+  const placement = ["--constraint", "node.hostname!=pi2", "--mount", "src=notes,dst=/notes"];
+  await skep("volume", "create", "notes");
+  await create("wiki", ...placement, "shop/api:1");
+  await see(page, ".service", /wiki.*1\/1 running/);
+  await skep("volume", "standby", "add", "--node", "pi3", "--interval", "1s", "--max-age", "2s", "notes");
+  await see(page, ".row", /Currentnotespi1 → pi3\d+ s old/);
+});
+
 test("a lost node shows within a second of being marked Down", async (t) => {
   const shown = timeOfDownCard(page);
   await setLink(3, "down");
@@ -90,6 +99,7 @@ test("a lost node shows within a second of being marked Down", async (t) => {
   t.diagnostic(`shown after at most ${delay} ms`);
   assert.ok(delay < 1000, `${delay} ms`);
   await see(page, ".event", "pi3 is down");
+  await see(page, ".problem", /Behindnotes.*the copy is behind: pi3 is not connected/);
   await screenshots(page, "lost");
 });
 
