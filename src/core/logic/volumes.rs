@@ -100,13 +100,6 @@ pub(crate) fn copy_problem<'a>(
     let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
     let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
     let found = node.volume(name).map(|volume| volume.stamp);
-    if volume::is_bind(name) && record.is_missing(claim) {
-        return Some(format!(
-            "bind source {name:?} on {} may be outdated, because a standby has taken over since the \
-             backup: choose the node with the newest files with 'skep volume release --to NODE {name}'",
-            node.display_name()
-        ));
-    }
     let mismatch = match claimed {
         _ if record.is_missing(claim) && found.is_none() => Some(Mismatch::Missing),
         Some(claimed) if found.is_some() || node.lacks_volume(name) => {

@@ -8,6 +8,8 @@ use super::local_data::overlaps;
 use super::restore_point::Reason;
 use super::service::{Labels, OnDisconnect};
 use super::task::Task;
+use super::volume_copy::Stamp;
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Wall};
 
@@ -54,7 +56,8 @@ pub struct ReportedCopy {
     pub name: String,
     /// The source of its last round.
     pub holder: NodeId,
-    pub data: Vec<String>,
+    /// With the stamps that they had on the holder.
+    pub data: BTreeMap<String, Stamp>,
     /// The step of the promotion that has taken its files.
     pub promotion: Option<u64>,
 }
@@ -266,6 +269,12 @@ impl Standby {
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
         self.phase != Phase::Removing && self.copied.data.iter().any(|it| overlaps(it, name))
+    }
+
+    /// Whether the standby has a complete copy of this volume or bind source.
+    #[must_use]
+    pub fn can_replace(&self, name: &str) -> bool {
+        self.covers(name) && self.copied.freshness != Freshness::Incomplete
     }
 
     #[must_use]

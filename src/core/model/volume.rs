@@ -133,9 +133,8 @@ impl VolumeRecord {
             .insert(node, ClaimedCopy { stamp, generation: self.generation, has_standby: false });
     }
 
-    /// Whether a restore found that the claim's node no longer has the volume, or that a standby has
-    /// replaced its bind source. Tasks then wait until the user releases the claim or the node
-    /// reports the volume again.
+    /// Whether a restore found that the claim's node no longer has the volume. Tasks then wait
+    /// until the user releases the claim or the node reports the volume again.
     #[must_use]
     pub fn is_missing(&self, claim: &Claim) -> bool {
         self.released.contains(&claim.node)

@@ -444,7 +444,9 @@ fn a_task_on_an_outranked_copy_does_not_end_the_hold() {
 
 fn report_copy(store: &mut Store, node: u128, id: u64, holder: u128, promotion: Option<u64>) {
     let (name, holder) = ("/srv".to_owned(), NodeId::new(holder));
-    let copy = ReportedCopy { id, data: vec![name.clone()], name, holder, promotion };
+    let data =
+        [(name.clone(), Stamp::default()), ("data".to_owned(), Stamp { id: 5, generation: 2 })];
+    let copy = ReportedCopy { id, data: data.into(), name, holder, promotion };
     let node = ReturningNode {
         id: NodeId::new(node),
         address: String::new(),
@@ -457,20 +459,21 @@ fn report_copy(store: &mut Store, node: u128, id: u64, holder: u128, promotion: 
 }
 
 #[test]
-fn a_bind_source_waits_if_a_standby_has_taken_over_since_the_backup() {
-    for (case, node, holder, promotion, waits, standbys) in [
-        ("a standby was added", 3, 2, None, false, 1),
-        ("it was promoted", 3, 2, Some(901), true, 0),
-        ("the old holder became the standby", 2, 3, None, true, 1),
-        ("the old holder was promoted again", 2, 3, Some(901), false, 0),
-        ("the backup is newer than the promotion", 3, 2, Some(1), false, 0),
+fn the_claims_follow_a_standby_that_has_taken_over_since_the_backup() {
+    for (case, node, holder, promotion, claimed_on, standby) in [
+        ("a standby was added", 3, 2, None, [2, 2], Some(3)),
+        ("it was promoted, and has lost the volume", 3, 2, Some(901), [3, 2], Some(2)),
+        ("the old holder became the standby", 2, 3, None, [3, 3], Some(2)),
+        ("the same, and the new one was removed", 2, 7, None, [7, 7], Some(2)),
+        ("the old holder was promoted again", 2, 3, Some(901), [2, 2], Some(3)),
+        ("the backup is newer than the promotion", 3, 2, Some(1), [2, 2], None),
     ] {
         let mut store = restored(vec![claimed(2, "/srv/db", &[])]);
         report_copy(&mut store, node, 900, holder, promotion);
-        let (record, old) = (store.volume("/srv/db"), store.node(NodeId::new(2)).unwrap());
-        let problem = copy_problem("/srv/db", &record, old, [].into_iter());
-        let unconfirmed = store.standbys().iter().filter(|it| it.is_unconfirmed).count();
-        assert_eq!((problem.is_some(), unconfirmed), (waits, standbys), "{case}");
+        let claims = ["/srv/db", "data"].map(|it| store.volume(it).claims[0].node.0.0);
+        let found = store.standbys().iter().find(|it| it.is_unconfirmed).map(|it| it.node.0.0);
+        assert_eq!((claims, found), (claimed_on, standby), "{case}");
+        assert!(claims == [2, 2] || hold(&store).is_some(), "{case}");
     }
 }
 
@@ -486,7 +489,7 @@ fn a_reported_copy_replaces_only_an_earlier_standby_of_its_node() {
         (3, 800, None, &[(900, "behind", false)]),
         (2, 900, None, &[(900, "behind", false)]),
         (3, 950, None, &[(900, "removing", false), (950, "behind", true)]),
-        (3, 900, Some(901), &[(900, "removing", false)]),
+        (3, 900, Some(901), &[(900, "removing", false), (901, "incomplete", true)]),
     ] {
         let mut store = restored(vec![known.clone()]);
         report_copy(&mut store, node, id, 2, promotion);

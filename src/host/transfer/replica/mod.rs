@@ -30,6 +30,7 @@ use crate::model::encoding::wire::Kind;
 use crate::model::restore_point::{self, Point, Reason};
 use crate::model::service::Labels;
 use crate::model::standby::{ReportedCopy, Round, Size, Summary};
+use crate::model::volume_copy::Stamp;
 
 const STATE_VERSION: u16 = 1;
 
@@ -38,8 +39,8 @@ const STATE_VERSION: u16 = 1;
 pub(crate) struct Member {
     pub(crate) labels: Labels,
     pub(crate) created_us: u64,
-    /// The ID in the stamp of the holder's copy.
-    pub(crate) copy: u64,
+    /// Of the holder's copy.
+    pub(crate) stamp: Stamp,
 }
 
 pub(crate) type Members = BTreeMap<String, Member>;
@@ -131,7 +132,7 @@ impl Replica {
             memory.size = self.tree(&names).size()?;
         }
         let is_replaced = |(name, old): (&String, &Member)| {
-            members.get(name).is_none_or(|new| new.copy != old.copy)
+            members.get(name).is_none_or(|new| new.stamp.id != old.stamp.id)
         };
         let is_replaced =
             self.state.holder != Some(round.holder) || self.state.members.iter().any(is_replaced);
@@ -210,7 +211,8 @@ impl Replica {
         let State { id, name, holder, members, promotion, .. } = self.state;
         let holder =
             holder.filter(|_| promotion.is_none() || !self.directory.join("data").exists())?;
-        Some(ReportedCopy { id, name, holder, data: members.keys().cloned().collect(), promotion })
+        let data = members.into_iter().map(|(name, it)| (name, it.stamp)).collect();
+        Some(ReportedCopy { id, name, holder, data, promotion })
     }
 
     pub(crate) fn has_unfinished_round(&self) -> bool {

@@ -132,7 +132,8 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         has_links: true,
         was_quiet: false,
     };
-    let member = Member { labels: [("k".into(), "v".into())].into(), created_us: 1, copy: 2 };
+    let stamp = crate::model::volume_copy::Stamp { id: 2, generation: 3 };
+    let member = Member { labels: [("k".into(), "v".into())].into(), created_us: 1, stamp };
     let steps = [
         RoundMessage::Begin(Begin { token: 1, next_token: 2, seed: 3 }),
         RoundMessage::Describe(1),

@@ -552,6 +552,7 @@ fn level_9_messages() {
     }
     let Standby { id, name, copied: Copied { holder, data, .. }, step, .. } =
         standby_record(standby::Phase::Copying);
+    let data = data.into_iter().map(|it| (it, Stamp { id: 300, generation: 2 })).collect();
     let copy = standby::ReportedCopy { id, name, holder, data, promotion: Some(step) };
     let state = LocalState { standby_copies: vec![copy], ..LocalState::default() };
     assert_eq!(state.encode(8), LocalState::default().encode(8));

@@ -5,6 +5,7 @@ use crate::base::id::NodeId;
 use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::moves::{move_claims, require_moved_copies};
 use crate::logic::orchestrator::transaction::Transaction;
+use crate::logic::restore::hold_reason;
 use crate::logic::standby::plan::{Plan, node_name};
 use crate::model::node::NodeState;
 use crate::model::standby::{
@@ -136,7 +137,8 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
     // Even a connected holder may be unable to finish a restore. Its files may be a mixture, so it
     // gets no last round.
     let is_stranded = record.phase == Phase::Restoring && goal == Goal::Promotion;
-    if record.phase != Phase::Copying && !is_stranded {
+    let is_forced = record.phase == Phase::Stopping(Goal::Switchover) && goal == Goal::Promotion;
+    if record.phase != Phase::Copying && !is_stranded && !is_forced {
         return Err(format!("the standby is {}: see 'skep volume standby ls'", record.state()));
     }
     if record.copied.freshness == Freshness::Incomplete {
@@ -158,9 +160,25 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
                 .or(plan.promotion_problem.filter(|_| goal == Goal::Switchover))
         }
     };
-    problem.map_or(Ok(()), Err)?;
+    problem.or_else(|| check_holds(tx, &record, plan.wanted.holder)).map_or(Ok(()), Err)?;
+    // The user has chosen this node, so it gets a last round if that is possible.
+    record.is_unconfirmed &= record.copied.holder != plan.wanted.holder;
     (record.copied.holder, record.error) = (plan.wanted.holder, String::new());
     if is_stranded { switch_claims(tx, record) } else { enter(tx, record, Phase::Stopping(goal)) }
+}
+
+/// The orchestrator would not stop the task of a held service.
+fn check_holds(tx: &Transaction<'_>, record: &Standby, holder: NodeId) -> Option<String> {
+    check_ready(tx, holder).ok()?;
+    tx.store.tasks_of_node(holder).filter(|it| it.is_active()).find_map(|task| {
+        let service = tx.service_of(task).filter(|it| hold_reason(it).is_some())?;
+        let name = &service.spec.name;
+        super::uses(Some(service), task, record).then(|| {
+            format!(
+                "service {name} is held since the swarm was restored: deploy or update it first"
+            )
+        })
+    })
 }
 
 /// A switchover would replace a working task with one whose spec is untested, or is known to fail.

@@ -52,11 +52,7 @@ pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
 /// Fails if the user would give up data that a standby could replace, or that it is working on.
 pub(super) fn check_release(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     check_idle(tx, name)?;
-
-    let is_usable = |it: &&Standby| {
-        it.copied.freshness != Freshness::Incomplete && tx.store.node(it.node).is_some()
-    };
-    match tx.standbys().iter().filter(is_usable).find(|it| it.covers(name)) {
+    match tx.standbys().iter().find(|it| it.can_replace(name) && tx.store.node(it.node).is_some()) {
         Some(record) => Err(format!(
             "{} has a standby on {}: use that copy with 'skep volume promote {name}', or first \
              delete it with 'skep volume standby rm {name}'",

@@ -137,7 +137,7 @@ impl Location {
         scheduler_error: &str,
     ) -> String {
         let description = &self.description;
-        let has_standby = |name: &&String| tx.standbys().iter().any(|it| it.covers(name));
+        let has_standby = |name: &&String| tx.standbys().iter().any(|it| it.can_replace(name));
         let promote = self
             .name
             .as_ref()
@@ -258,7 +258,13 @@ fn nodes_with_data(
 ) -> Result<Vec<NodeId>, String> {
     let name = &data.name;
     if let Some(claim) = service_claim(tx, name, task).or_else(|| other_claim(tx, name, task)) {
-        return identity::problem(tx, name, claim.node).map_or(Ok(vec![claim.node]), Err);
+        let Some(mut problem) = identity::problem(tx, name, claim.node) else {
+            return Ok(vec![claim.node]);
+        };
+        if tx.standbys().iter().any(|it| it.can_replace(name)) {
+            problem += &format!(". 'skep volume promote {name}' uses its standby instead");
+        }
+        return Err(problem);
     }
     // A remote volume has to be defined on the task's node, or the task gets an empty local one.
     let allowed = copies(tx, name).filter(|node| allows(tx, task, *node));

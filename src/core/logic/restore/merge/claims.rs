@@ -229,7 +229,7 @@ impl Merge {
     }
 }
 
-fn stamp_on(node: &Node, name: &str) -> Stamp {
+pub(super) fn stamp_on(node: &Node, name: &str) -> Stamp {
     node.volume(name).map_or_else(Stamp::default, |it| it.stamp)
 }
 

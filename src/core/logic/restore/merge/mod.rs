@@ -14,7 +14,7 @@
 //! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
 //! | A drained node got tasks          | They are stored, and their services are held             |
 //! | A standby was added               | It is stored, and copies nothing until the user confirms |
-//! | A standby took over a bind source | The old node's tasks wait until the user chooses         |
+//! | A standby took over               | The claims follow, and their services are held           |
 //! | A node joined                     | It is added as a worker                                  |
 //!
 //! A task that conflicts with an object of the backup is not stored, so its node stops it. The

@@ -1,79 +1,140 @@
 //! Brings the standbys of an older store in line with the copies that a surviving node has.
 
-use super::Merge;
+use super::claims::stamp_on;
+use super::{Merge, STOPPED};
 use crate::base::id::{NodeId, ResourceId};
-use crate::logic::restore::resource_object;
+use crate::logic::restore::{hold_reason, resource_object};
 use crate::model::local_data::overlaps;
+use crate::model::name::Name;
+use crate::model::node::Node;
+use crate::model::object::Object;
 use crate::model::standby::{
     Copied, Freshness, LEVEL, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
 };
-use crate::model::volume::{self, is_bind};
-use crate::model::volume_move::EPOCH_SHIFT;
+use crate::model::volume::{self, NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use crate::model::volume_copy::ClaimedCopy;
+use crate::model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
 
 impl Merge {
     pub(super) fn add_standbys(&mut self, node: NodeId, copies: &[ReportedCopy]) {
         if self.level < LEVEL {
             return;
         }
-        for copy in copies.iter().take(STANDBYS_MAX) {
-            let mut stored = self.store.standbys().into_iter();
-            let known = stored.rfind(|it| it.node == node && it.name == copy.name);
-            match (copy.promotion, known) {
-                (_, Some(it)) if it.id == copy.id && it.phase == Phase::Publishing => {}
-                (_, Some(it)) if it.id > copy.id => {}
-                (None, known) => self.add_standby(node, copy, known),
-                (Some(step), None) if step % (1 << EPOCH_SHIFT) < self.record.index => {}
-                (Some(_), known) => {
-                    self.mark_replaced_binds(&copy.data, node);
-                    known.into_iter().for_each(|it| self.remove_standby(it));
-                }
+        for copy in copies.iter().take(STANDBYS_MAX).filter(|it| it.data.len() <= GROUP_MAX) {
+            let Some(record) = self.lost_record(node, copy) else { continue };
+            let holder = record.copied.holder;
+            if holder != node {
+                self.describe_holder(copy);
             }
+            self.follow_holder(copy, holder);
+            let is_replaced = |it: &Standby| {
+                it.id < record.id
+                    && it.name == record.name
+                    && [record.node, holder].contains(&it.node)
+            };
+            self.store
+                .standbys()
+                .into_iter()
+                .filter(is_replaced)
+                .for_each(|it| self.remove_standby(it));
+            self.put_standby(&record);
         }
     }
 
-    /// Stores a copy so that the user can promote it, unless `known` already describes it.
-    fn add_standby(&mut self, node: NodeId, copy: &ReportedCopy, known: Option<Standby>) {
-        let ReportedCopy { id, name, holder, data, .. } = copy.clone();
-        let stored = self.store.standbys();
-        let is_described = |it: &Standby| {
-            it.id == id
-                && (it.phase != Phase::Copying
-                    || (it.node, &it.name) != (node, &name)
-                    || (it.copied.data == data && it.copied.freshness != Freshness::Incomplete))
+    /// The record that a copy implies, unless the store has that one or a later one.
+    fn lost_record(&self, node: NodeId, copy: &ReportedCopy) -> Option<Standby> {
+        let (stored, data) = (self.store.standbys(), Vec::from_iter(copy.data.keys().cloned()));
+        let same = stored.iter().find(|it| it.id == copy.id);
+        let is_known = match (same, copy.promotion) {
+            (Some(it), _) if (it.node, &it.name) != (node, &copy.name) => true,
+            (Some(it), Some(_)) => matches!(it.phase, Phase::Publishing | Phase::Removing),
+            (Some(it), None) => {
+                it.phase != Phase::Copying
+                    || (it.copied.data == data && it.copied.freshness != Freshness::Incomplete)
+            }
+            (None, step) => step.is_some_and(|it| it % (1 << EPOCH_SHIFT) < self.record.index),
         };
-        if stored.iter().any(is_described) || (known.is_none() && stored.len() >= STANDBYS_MAX) {
-            return;
-        }
-        self.mark_replaced_binds(&data, holder);
-        let settings = stored.iter().find(|it| it.name == name).map(|it| it.settings);
-        known.into_iter().filter(|it| it.id != id).for_each(|it| self.remove_standby(it));
-        self.put_standby(&Standby {
+        // After a promotion, the two nodes have swapped their roles.
+        let (id, standby, holder, freshness) = match copy.promotion {
+            Some(step) => (step, copy.holder, node, Freshness::Incomplete),
+            None => (copy.id, node, copy.holder, Freshness::Behind),
+        };
+        let mut named = stored.iter().filter(|it| it.name == copy.name);
+        let is_superseded = named.clone().any(|it| {
+            it.id > id && (copy.promotion.is_some() || [it.node, it.copied.holder].contains(&node))
+        });
+        (!is_known && !is_superseded && stored.len() < STANDBYS_MAX).then(|| Standby {
             id,
             step: id,
-            name,
-            node,
-            settings: settings.unwrap_or_default(),
-            copied: Copied { holder, data, images: <_>::default(), freshness: Freshness::Behind },
+            name: copy.name.clone(),
+            node: standby,
+            settings: named.next().map(|it| it.settings).unwrap_or_default(),
+            copied: Copied { holder, data, images: <_>::default(), freshness },
             phase: Phase::Copying,
             error: String::new(),
             is_unconfirmed: true,
-        });
+        })
     }
 
-    /// Makes the tasks wait whose bind source was last in use on another node. A volume needs no
-    /// mark, because its generation shows that.
-    fn mark_replaced_binds(&mut self, data: &[String], holder: NodeId) {
-        let is_copied = |path: &str| is_bind(path) && data.iter().any(|it| overlaps(it, path));
-        let binds = Vec::from_iter(self.store.volumes().filter(|(path, _)| is_copied(path)));
-        for (path, mut record) in binds {
-            // A claim that has changed since follows a running task or the user's choice.
-            let resource = self.store.resource_named(volume::RESOURCE_KIND, &path);
-            if resource.is_some_and(|it| it.meta.version < self.record.index)
-                && !record.is_claimed_on(holder)
-            {
-                record.released.extend(record.claims.iter().map(|it| it.node));
-                self.put_volume(&path, &record);
+    /// Records the volumes of a holder that has not returned, as it would have reported them.
+    fn describe_holder(&mut self, copy: &ReportedCopy) {
+        let known = self.store.node(copy.holder).filter(|it| self.record.pending.contains(&it.id));
+        let Some(known) = known.cloned() else { return };
+        let mut holder = Node::clone(&known);
+        for (name, stamp) in &copy.data {
+            if stamp.generation > stamp_on(&known, name).generation && name.len() < 256 {
+                let volumes = holder.description.volumes.get_or_insert_default();
+                volumes.retain(|it| it.name != *name);
+                let volume =
+                    NodeVolume { name: name.clone(), local: true, stamp: *stamp, ..<_>::default() };
+                volumes.insert(volumes.partition_point(|it| it.name < *name), volume);
+                volumes.truncate(NODE_VOLUMES_MAX);
             }
+        }
+        if holder != *known {
+            self.record_lost_generations(&holder, Some(&known));
+            self.put(Object::Node(Box::new(holder)));
+        }
+    }
+
+    /// Repeats the switch of the claims that the store has lost.
+    fn follow_holder(&mut self, copy: &ReportedCopy, holder: NodeId) {
+        let node = self.store.node(holder).cloned();
+        for (name, mut record) in Vec::from_iter(self.store.volumes()) {
+            let copied =
+                copy.data.iter().find(|(it, _)| it.len() <= name.len() && overlaps(it, &name));
+            let (Some((_, stamp)), Some(old)) = (copied, record.claims.first().map(|it| it.node))
+            else {
+                continue;
+            };
+            let stamp = node.as_ref().map_or(*stamp, |it| stamp_on(it, &name));
+            let is_newer = if is_bind(&name) {
+                // A claim that has changed since follows a running task or the user's choice.
+                let resource = self.store.resource_named(volume::RESOURCE_KIND, &name);
+                resource.is_some_and(|it| it.meta.version < self.record.index)
+            } else {
+                stamp.generation > record.generation && stamp.generation >= record.lost_generation
+            };
+            if !is_newer || record.is_claimed_on(holder) {
+                continue;
+            }
+            for claim in record.claims.iter_mut().filter(|it| it.node == old) {
+                (claim.node, claim.provisional) = (holder, None);
+                claim.node_name =
+                    node.as_ref().map_or_else(|| holder.to_string(), |it| it.display_name());
+                let service =
+                    Name::new(&claim.service).ok().and_then(|it| self.store.service_named(&it));
+                if let Some(id) = service.filter(|it| hold_reason(it).is_none()).map(|it| it.id) {
+                    self.set_hold(id, Some(STOPPED));
+                }
+            }
+            record.released.insert(old);
+            record.released.remove(&holder);
+            record.copies.remove(&old);
+            let generation = stamp.generation;
+            record.copies.insert(holder, ClaimedCopy { stamp, generation, has_standby: false });
+            record.generation = record.generation.max(generation);
+            self.put_volume(&name, &record);
         }
     }
 

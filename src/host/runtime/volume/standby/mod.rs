@@ -238,9 +238,9 @@ impl Volumes {
     }
 
     fn member(&self, name: &str) -> Member {
-        let copy = self.index.stamp(name).unwrap_or_default().id;
+        let stamp = self.index.stamp(name).unwrap_or_default();
         self.get(name)
-            .map(|it| Member { labels: it.labels, created_us: it.created.0, copy })
+            .map(|it| Member { labels: it.labels, created_us: it.created.0, stamp })
             .unwrap_or_default()
     }
 }
