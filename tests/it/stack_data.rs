@@ -279,6 +279,9 @@ fn a_file_asks_for_a_standby_of_a_bind_source_and_its_group() {
     manager.wait("the first copy", || {
         run(manager, "volume standby ls").out.contains("Current").then_some(())
     });
+    let path = run(manager, "volume standby ls -q").out;
+    let refused = manager.fails(&["volume", "release", "-f", "--to", "pi2", path.trim()]);
+    assert!(refused.err.contains("but a standby has"), "{refused:?}");
     fs::write(on_disk(manager, "db/file"), "newer").unwrap();
     put_file(worker, "db");
     run(

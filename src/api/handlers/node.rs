@@ -103,6 +103,9 @@ fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
     let resume = format!("It resumes after 'skep node update --availability active {host}'");
     let warning = |(service, name): (String, String)| {
         let remedy = match (is_bind(&name), is_drain) {
+            _ if view.standbys.iter().any(|it| it.can_replace(&name)) => {
+                format!("It continues on its standby after 'skep volume promote {name}'")
+            }
             (false, true) => format!(
                 "{resume}, or after 'skep node update --availability drain --move-volumes {host}'. \
                  'skep volume release {name}' lets the service start elsewhere without that data"

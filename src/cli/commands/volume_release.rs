@@ -1,5 +1,6 @@
 //! `volume release`: shows the copies of a volume or bind source, and gives up the claimed one.
 
+use super::standby;
 use crate::base::units::human_size_3;
 use crate::cli::args::volume::Release;
 use crate::cli::client::data::{self, Status};
@@ -13,7 +14,6 @@ use crate::cli::output::table::{align, natural_cmp};
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::protocol::delivery::clean_path;
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_copy::LEVEL;
 
@@ -24,7 +24,7 @@ struct NodeCopy {
 }
 
 pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
-    let name = &if is_bind(&args.volume) { clean_path(&args.volume) } else { args.volume.clone() };
+    let name = &standby::normalize(&args.volume);
     let (copies, subject) = (fetch(&ctx.client, name)?, describe(name));
     let to = args.to.as_deref().map(|node| find_target(&ctx.client, node)).transpose()?;
     let given_up = given_up(&copies, to.as_ref());
@@ -38,6 +38,17 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     if to.is_none() && needs_choice(name, &copies) {
         return Err(plain(format!(
             "{subject} has several copies: choose one with 'skep volume release --to NODE {name}'"
+        )));
+    }
+    // An older daemon has no standbys.
+    let standbys = standby::fetch(&ctx.client).unwrap_or_default();
+    if let Some(node) = to.as_ref().filter(|it| !has_copy(it, &copies))
+        && standbys.iter().any(|it| it.covers(name) && matches!(&*it.state, "current" | "behind"))
+    {
+        return Err(plain(format!(
+            "{} has no files of {subject}, but a standby has: use them with 'skep volume promote \
+             {name}', or first delete them with 'skep volume standby rm {name}'",
+            sanitize(&node.description.hostname)
         )));
     }
     let warning = warning(&subject, &given_up, to.as_ref(), &copies);
@@ -121,6 +132,10 @@ fn given_up<'a>(copies: &'a [NodeCopy], to: Option<&Node>) -> Vec<&'a NodeCopy> 
     copies.iter().filter(is_given_up).collect()
 }
 
+fn has_copy(node: &Node, copies: &[NodeCopy]) -> bool {
+    copies.iter().any(|it| it.listed.node_id == node.id && !it.is_missing())
+}
+
 /// A task follows the only copy of a volume, but not the files of a bind source.
 fn needs_choice(name: &str, copies: &[NodeCopy]) -> bool {
     copies.iter().any(|it| it.listed.claimed)
@@ -131,6 +146,9 @@ fn warning(subject: &str, given_up: &[&NodeCopy], to: Option<&Node>, all: &[Node
     let mut candidates = all.iter().filter(|it| it.is_candidate()).map(|it| &it.listed.node_name);
     let next = to.map(|node| &node.description.hostname).or_else(|| candidates.next());
     let outcome = match next {
+        Some(node) if to.is_some_and(|it| !has_copy(it, all)) => {
+            format!("Its services will run on {node}, which reports no files there.")
+        }
         Some(node) => format!("Its services will use the copy on {node}, which may be older."),
         None => "Its services may then start on another node, without that data.".to_owned(),
     };

@@ -227,34 +227,66 @@ fn a_node_that_has_lost_a_volume_fails_over() {
     assert_eq!(read(new, "wal", "row"), "copied");
 }
 
+fn with_backup(manager: &Node, command: &str) {
+    let args = with_passphrase(manager, &[command, &path_in(manager, "backup")]);
+    manager.ok(&args.each_ref().map(String::as_str));
+}
+
+/// Waits until the restored manager has found the standby on node `n`.
+fn restore(cluster: &Cluster, n: usize) {
+    let (manager, id) = (&cluster.nodes[0], cluster.id(n));
+    run(manager, "leave --force");
+    with_backup(manager, "restore");
+    manager.wait("the standby is found", || {
+        let is_ready = manager.api(&format!("/nodes/{id}"))["Status"]["State"] == "ready";
+        (is_ready && standby(manager)["Problem"].as_str()?.contains("gets no rounds until"))
+            .then_some(())
+    });
+}
+
 #[test]
-fn a_standby_that_is_newer_than_the_backup_is_found_and_can_be_promoted() {
+fn a_standby_that_is_newer_than_the_backup_is_found_and_promoted_without_a_loss() {
+    let cluster = writer_on_a_worker();
+    let manager = &cluster.nodes[0];
+    with_backup(manager, "backup");
+    run(manager, "service update -d --no-resolve-image --env-add V=2 db");
+    wait_for_writer(&cluster, 1, 2);
+    add(&cluster, "--interval 1h");
+    restore(&cluster, 2);
+    cluster.wait_state(0, 1, "ready");
+    fs::write(file(&cluster.nodes[1], "wal", "row"), "newer").unwrap();
+    assert_fails(manager, "volume promote -f data", "is held since the swarm was restored");
+    run(manager, "service update -d --no-resolve-image --env-add V=2 db");
+    run(manager, "volume promote -f data");
+    assert_eq!(read(&cluster.nodes[2], "wal", "row"), "newer");
+    wait_for_takeover(&cluster);
+}
+
+#[test]
+fn a_backup_from_before_a_promotion_does_not_bring_back_the_old_files() {
     let mut cluster = writer_on_a_worker();
     let manager = &cluster.nodes[0];
-    let backup = path_in(manager, "backup");
-    let with_backup = |command| {
-        manager.ok(&with_passphrase(manager, &[command, &backup]).each_ref().map(String::as_str))
-    };
-    with_backup("backup");
-    fs::write(file(&cluster.nodes[1], "wal", "row"), "copied").unwrap();
-    add(&cluster, "--interval 1h");
-    run(manager, "leave --force");
-    with_backup("restore");
-    manager.wait("the standby is found", || {
-        standby(manager)["Problem"].as_str()?.contains("gets no rounds until").then_some(())
-    });
-    power_cut(&mut cluster.nodes[1]);
-    let manager = &cluster.nodes[0];
-    manager.wait("both nodes' states are known", || {
-        let states = run(manager, "node ls --format {{.ID}}={{.Status}}").out;
-        let has = |key: &str, state| {
-            states.contains(&format!("{}={state}", standby(manager)[key].as_str().unwrap()))
-        };
-        (has("HolderID", "Down") && has("NodeID", "Ready")).then_some(())
-    });
+    with_backup(manager, "backup");
+    add(&cluster, "--interval 1s");
     run(manager, "volume promote -f data");
-    assert_eq!(read(&cluster.nodes[2], "wal", "row"), "copied");
-    wait_for_takeover(&cluster);
+    fs::write(file(&cluster.nodes[2], "wal", "row"), "newer").unwrap();
+    wait_for_round(manager);
+    power_cut(&mut cluster.nodes[2]);
+    restore(&cluster, 1);
+    let (manager, old) = (&cluster.nodes[0], &cluster.nodes[1]);
+    assert_fails(manager, "volume promote -f data", "deploy or update it to start it");
+    run(manager, "service update -d --no-resolve-image --force db");
+    manager.wait_running("db", 1);
+    assert_eq!(read(old, "wal", "row"), "newer");
+}
+
+#[test]
+fn a_forced_promotion_warns_if_its_last_round_fails() {
+    let cluster = writer_on_a_worker();
+    add(&cluster, "--interval 1h");
+    cluster.set_link(1, "down");
+    let output = run(&cluster.nodes[0], "volume promote -f data");
+    assert!(output.err.contains("WARNING! Newer writes will be lost"), "{output:?}");
 }
 
 #[test]

@@ -75,8 +75,13 @@ pub(super) fn deploy(
         let claimed = ctx.client.post("/skep/bind-claims", claim);
         claimed.map_err(failed_to("claim", "bind source", &claim.path))?;
     }
-    Rollout::new(&plan, options).run(ctx)?;
-    super::standbys::apply(&plan.services, ctx)?;
+    // The services that run need their standbys even if another has failed.
+    let rollout = Rollout::new(&plan, options).run(ctx);
+    let standbys = super::standbys::apply(&plan.services, ctx);
+    if let (Err(_), Err(error)) = (&rollout, &standbys) {
+        ctx.print_error(&format!("WARNING: {error}"))?;
+    }
+    rollout.and(standbys)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
 }
 

@@ -141,7 +141,7 @@ pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Re
     if let Some(point) = points.iter().rfind(|it| it.reason == Reason::Restore.as_str()) {
         ctx.print_error(&format!("To undo this, restore again with --at {}", local_time(point)))?;
     }
-    services::wait_for_start(&standby, ctx)?;
+    services::wait_for_start(&standby, &standby.holder_id, ctx)?;
     ctx.print_line(&name)
 }
 

@@ -1,15 +1,17 @@
 //! `volume standby` and `volume promote`. The leader does the work; the CLI starts and watches it.
 
 pub(super) mod history;
+mod promote;
 mod services;
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+pub(super) use self::promote::promote;
 use crate::base::duration::format_duration;
 use crate::base::escape;
 use crate::base::units::{bytes_size, human_size_3};
-use crate::cli::args::standby::{Add, Promote, Rm, StandbyCommand};
+use crate::cli::args::standby::{Add, Rm, StandbyCommand};
 use crate::cli::client::query::resolve_node;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, confirm};
@@ -149,62 +151,6 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     ctx.print_line(&name)
 }
 
-pub(super) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError> {
-    let name = normalize(&args.volume);
-    let standby = find(&ctx.client, &name, args.node.as_deref())?;
-    let (from, to) = (&standby.holder_name, &standby.node_name);
-    if standby.state == "incomplete" {
-        return Err(plain(format!(
-            "the first copy on {to} is not complete: see 'skep volume standby ls'"
-        )));
-    }
-    let effect = if standby.can_copy {
-        format!("The services stop on {from}, and start on {to} once their last writes are copied.")
-    } else {
-        format!(
-            "WARNING! Newer writes will be lost: {}.\nIf {from} is only cut off, switch it off \
-             first, because its services may still be running.",
-            escape::single_line(&standby.problem)
-        )
-    };
-    let age = standby
-        .age
-        .map_or_else(|| "of unknown age".to_owned(), |_| format!("{} old", age(&standby)));
-    ask(
-        &format!(
-            "The copy of {} on {to} is {age}.\n{effect}\nIts restore points are deleted.",
-            names(&standby)
-        ),
-        args.force,
-        ctx,
-    )?;
-    ctx.client.post_empty(&format!(
-        "{PATH}/{}/promote?acceptLoss={}",
-        standby.id,
-        args.force || !standby.can_copy
-    ))?;
-    let error = watch(&standby, &|it| it.state != "promoting" || !it.error.is_empty(), ctx)?
-        .map(|it| it.error);
-    let promoted = fetch(&ctx.client)?
-        .into_iter()
-        .find(|it| it.covers(&name) && it.holder_id == standby.node_id);
-    if promoted.is_none() {
-        let error = error.unwrap_or_else(|| "it was removed".to_owned());
-        return Err(plain(format!(
-            "the standby was not promoted: {}",
-            escape::single_line(&error)
-        )));
-    }
-    ctx.print_error(&format!(
-        "The data is now on {to}. {from} keeps its old files until you remove them."
-    ))?;
-    if standby.data.iter().any(|it| is_bind(it)) {
-        ctx.print_error(&format!("Edit the files of the bind sources on {to} from now on."))?;
-    }
-    services::wait_for_start(&standby, ctx)?;
-    ctx.print_line(&name)
-}
-
 pub(super) fn fetch(client: &Client) -> Result<Vec<Standby>, CliError> {
     client.get(PATH).map_err(|error| match error.is_not_found() {
         true => plain("this daemon has no standby copies: upgrade skep on its node"),
@@ -295,14 +241,19 @@ fn no_standby(name: &str) -> CliError {
     plain(format!("{} has no standby: see 'skep volume standby ls'", describe(name)))
 }
 
-/// A volume's name never starts with a dot, so such a name is a relative path.
-fn normalize(name: &str) -> String {
-    if name.starts_with('.')
-        && let Ok(directory) = std::env::current_dir()
-    {
-        return clean_path(&directory.join(name).to_string_lossy());
+/// The name of a volume, or the absolute path of a bind source.
+pub(super) fn normalize(name: &str) -> String {
+    if is_bind(name) {
+        return clean_path(name);
     }
-    if is_bind(name) { clean_path(name) } else { name.to_owned() }
+    let is_relative = name.starts_with('.') || name.contains('/');
+    let Some(mut path) = std::env::current_dir().ok().filter(|_| is_relative) else {
+        return name.to_owned();
+    };
+    for part in name.split('/') {
+        if part == ".." { _ = path.pop() } else { path.push(part) }
+    }
+    clean_path(&path.to_string_lossy())
 }
 
 fn names(standby: &Standby) -> String {

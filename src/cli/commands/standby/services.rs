@@ -8,14 +8,21 @@ use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
+use crate::model::engine::service::Service;
 use crate::model::engine::standby::Standby;
 use crate::model::engine::task::Task;
 use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::restore::HELD_PREFIX;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Fails if a service of the group has a task error and no container after [`START_TIMEOUT`].
-pub(super) fn wait_for_start(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+/// Fails if a service of the group is held, or if it has a task error and no container on `node`
+/// after [`START_TIMEOUT`].
+pub(super) fn wait_for_start(
+    standby: &Standby,
+    node: &str,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
     let start = Instant::now();
     let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
     let data = volumes.into_iter().chain(binds).filter(|it| it.claimed && standby.covers(&it.name));
@@ -23,7 +30,13 @@ pub(super) fn wait_for_start(standby: &Standby, ctx: &mut Context) -> Result<(),
     services.sort();
     services.dedup();
     for service in services {
-        while let Some(error) = obstacle(&ctx.client, &service)? {
+        let status = ctx.client.get::<Service>(&format!("/services/{service}"))?.update_status;
+        if status.is_some_and(|it| it.message.starts_with(HELD_PREFIX)) {
+            return Err(plain(format!(
+                "service {service} is held since the swarm was restored: deploy or update it to start it"
+            )));
+        }
+        while let Some(error) = obstacle(&ctx.client, &service, node)? {
             if start.elapsed() < START_TIMEOUT {
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
@@ -41,12 +54,14 @@ pub(super) fn wait_for_start(standby: &Standby, ctx: &mut Context) -> Result<(),
 }
 
 /// `None` unless a task has yet to start. The text is its error or that of its predecessor, if any.
-fn obstacle(client: &Client, service: &str) -> Result<Option<String>, CliError> {
+fn obstacle(client: &Client, service: &str, node: &str) -> Result<Option<String>, CliError> {
     let path = Filters::default().with("service", service).append_to("/tasks")?;
     let tasks: Vec<Task> = client.get(&path)?;
     let is_wanted = |it: &&Task| matches!(&*it.desired_state, "ready" | "running");
     let has_started = |it: &Task| matches!(&*it.status.state, "starting" | "running" | "complete");
-    Ok(tasks.iter().filter(is_wanted).find(|it| !has_started(it)).map(|task| {
+    // A restored leader keeps the old node's task while it waits for its workers.
+    let has_moved = tasks.iter().filter(is_wanted).any(|it| it.node_id == node);
+    Ok(tasks.iter().filter(is_wanted).find(|it| !has_moved || !has_started(it)).map(|task| {
         let earlier = tasks.iter().filter(|it| it.slot == task.slot && !is_wanted(it));
         let last = earlier.max_by_key(|it| &it.created_at).filter(|_| task.status.err.is_empty());
         last.unwrap_or(task).status.err.clone()

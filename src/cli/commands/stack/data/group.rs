@@ -125,7 +125,7 @@ impl<'a> Group<'a> {
             let to = cluster.successor(copy).map_or("NODE", |it| &it.description.hostname);
             return format!(
                 "{} is on {from}: name the node that has the files now, with 'skep volume release \
-                 --to {to} {name}'",
+                 --to {to} {name}'. If it has a standby, run 'skep volume promote {name}' instead",
                 describe(name)
             );
         }
