@@ -54,9 +54,10 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
             continue;
         }
         for it in existing.iter().filter(|it| !it.can_copy) {
+            let data = crate::cli::commands::standby::names(it);
             let problem = crate::base::escape::single_line(&it.problem);
             ctx.print_error(&format!(
-                "WARNING: the standby of {name} is not being updated: {problem}"
+                "WARNING: the standby of {data} is not being updated: {problem}"
             ))?;
         }
         applied.push((name, request.settings.clone()));

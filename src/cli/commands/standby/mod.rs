@@ -256,7 +256,7 @@ pub(super) fn normalize(name: &str) -> String {
     clean_path(&path.to_string_lossy())
 }
 
-fn names(standby: &Standby) -> String {
+pub(super) fn names(standby: &Standby) -> String {
     escape::single_line(&standby.data.join(", ")).to_string()
 }
 

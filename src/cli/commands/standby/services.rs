@@ -8,6 +8,7 @@ use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
+use crate::model::engine::restore::RestoreStatus;
 use crate::model::engine::service::Service;
 use crate::model::engine::standby::Standby;
 use crate::model::engine::task::Task;
@@ -49,6 +50,17 @@ pub(super) fn wait_for_start(
             ctx.print_error(&format!("WARNING: {text} yet: {hint}"))?;
             break;
         }
+    }
+    // A service of the backup may not even have a task to wait for.
+    if ctx
+        .client
+        .get::<RestoreStatus>("/skep/restore")
+        .is_ok_and(|it| !it.settled && !it.missing.is_empty())
+    {
+        ctx.print_error(
+            "WARNING: the restored manager waits up to two minutes for its nodes before it starts \
+             services that you have not deployed since: see 'skep service ls'",
+        )?;
     }
     Ok(())
 }

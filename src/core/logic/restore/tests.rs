@@ -497,3 +497,34 @@ fn a_reported_copy_replaces_only_an_earlier_standby_of_its_node() {
         assert_eq!(Vec::from_iter(found), expected, "node {node} with copy {id}");
     }
 }
+
+#[test]
+fn a_copy_whose_standby_was_removed_before_the_backup_changes_nothing() {
+    let mut store = restored(vec![claimed(2, "/srv/db", &[])]);
+    report_copy(&mut store, 3, 1, 1, None);
+    assert!(store.standbys().is_empty() && store.volume("/srv/db").is_claimed_on(NodeId::new(2)));
+}
+
+#[test]
+fn a_returning_task_does_not_take_back_a_bind_source_that_was_promoted_after_the_restore() {
+    use crate::model::local_data::DataLabels;
+    use crate::model::service::{Mount, MountKind};
+    for (is_after_restore, holder) in [(false, 3), (true, 2)] {
+        let (mut store, mut other) =
+            (restored(vec![claimed(2, "/srv", &[])]), restored(Vec::new()));
+        let epoch = if is_after_restore { store.cluster().unwrap().epoch } else { 1 };
+        let id = (epoch << volume_move::EPOCH_SHIFT) + 900;
+        report_copy(&mut other, 3, id, 2, None);
+        let payload = other.standbys()[0].encode().unwrap();
+        let standby = resource(7, crate::model::standby::RESOURCE_KIND, &id.to_string(), payload);
+        let (source, propagation) = ("/srv".to_owned(), <_>::default());
+        let kind = MountKind::Bind { source, propagation, non_recursive: false };
+        let (mut service, mut old) = (Service::clone(store.service(WEB).unwrap()), task(11, 3));
+        old.spec.container.mounts = vec![Mount::new("/d".to_owned(), false, kind)];
+        DataLabels { binds: vec!["/srv".into()], ..<_>::default() }.write(&mut service.spec.labels);
+        apply(&mut store, vec![standby, Object::Service(Box::new(service))], NOW);
+        reconnect(&mut store, 3, vec![old]);
+        assert!(store.volume("/srv").is_claimed_on(NodeId::new(holder)));
+        assert_eq!(active(&store).contains(&TaskId::new(11)), !is_after_restore);
+    }
+}

@@ -70,8 +70,9 @@ impl Plan {
         let busy = conflict(store, record, holder);
         let unconfirmed = || {
             format!(
-                "this standby is newer than the managers' state, and gets no rounds until you run \
-                 'skep volume standby add {}'",
+                "this standby is newer than the managers' state, and gets no rounds until a deploy or \
+                 'skep volume standby add --node {} {}' confirms it",
+                node_name(store, record.node),
                 record.name
             )
         };

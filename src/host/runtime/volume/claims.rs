@@ -198,6 +198,10 @@ impl Volumes {
         Ok(())
     }
 
+    pub(super) fn node_id(&self) -> Option<NodeId> {
+        self.claims.current.lock().node
+    }
+
     /// Whether claimed data is gone although the user has not removed it through skep.
     pub(super) fn has_lost(&self, name: &str) -> bool {
         if is_bind(name) {

@@ -50,6 +50,8 @@ pub(crate) struct State {
     /// The standby whose round has ended last.
     pub(crate) id: u64,
     pub(crate) name: String,
+    /// This node's ID at that time. It changes when the node leaves its swarm.
+    pub(crate) node: Option<NodeId>,
     pub(super) holder: Option<NodeId>,
     pub(crate) members: Members,
     /// Of the last round that changed something.
@@ -253,7 +255,8 @@ impl Replica {
                     "the standby copy of {old:?} is damaged: copying it again, without its history"
                 );
             }
-            self.state = State { name: self.state.name.clone(), is_damaged, ..State::default() };
+            let State { name, node, .. } = std::mem::take(&mut self.state);
+            self.state = State { name, node, is_damaged, ..State::default() };
             self.save()?;
         }
         remove_tree(&self.directory.join("undo")).map_err(self.failed())

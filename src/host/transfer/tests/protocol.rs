@@ -172,6 +172,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
     let state = State {
         id: 1,
         name: "db".into(),
+        node: Some(NodeId::new(2)),
         holder: Some(holder),
         members: [("db".into(), member)].into(),
         summary,

@@ -58,6 +58,10 @@ fn add(
     lost.iter().filter(|it| it.phase == Phase::Copying).for_each(|it| tx.set_standby(it.id, None));
     // After a promotion, the node that a script or a Compose file names is the holder.
     existing.retain(|it| node.is_none_or(|node| node == it.node || node == it.copied.holder));
+    // A further standby that only its node has reported needs that node's name.
+    if existing.iter().any(|it| !it.is_unconfirmed) {
+        existing.retain(|it| !it.is_unconfirmed || node == Some(it.node));
+    }
     if !existing.is_empty() {
         return existing.into_iter().try_for_each(|mut it| {
             if it.phase == Phase::Copying {

@@ -43,6 +43,9 @@ impl Merge {
             let Some(claim) = self.superseded_claim(&record, task, node.id, stamp) else {
                 continue;
             };
+            if self.was_taken_over(&name, node.id, claim.node) {
+                continue;
+            }
             let is_own = claim.service == task.service_name.as_str();
             let is_newer = !is_own || stamp.generation > record.generation;
             let (old, other, host) = (claim.node, claim.node_name, node.display_name());
@@ -106,7 +109,9 @@ impl Merge {
             if let Some(claim) =
                 self.followed_claim(&record, &task, |_| true).filter(|_| !is_claimed)
             {
-                if !is_remote && (is_awaited || is_given_up(&record, claim, stamp)) {
+                let is_old = is_given_up(&record, claim, stamp)
+                    || self.was_taken_over(&name, node.id, claim.node);
+                if !is_remote && (is_awaited || is_old) {
                     self.stop_task(task.id);
                     self.hold_if_stateful(&task);
                 }

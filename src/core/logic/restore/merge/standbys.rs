@@ -52,7 +52,7 @@ impl Merge {
                 it.phase != Phase::Copying
                     || (it.copied.data == data && it.copied.freshness != Freshness::Incomplete)
             }
-            (None, step) => step.is_some_and(|it| it % (1 << EPOCH_SHIFT) < self.record.index),
+            (None, step) => step.unwrap_or(copy.id) % (1 << EPOCH_SHIFT) < self.record.index,
         };
         // After a promotion, the two nodes have swapped their roles.
         let (id, standby, holder, freshness) = match copy.promotion {
@@ -136,6 +136,15 @@ impl Merge {
             record.generation = record.generation.max(generation);
             self.put_volume(&name, &record);
         }
+    }
+
+    /// Whether a promotion since the restore has given a node's bind source to `holder`.
+    pub(super) fn was_taken_over(&self, name: &str, node: NodeId, holder: NodeId) -> bool {
+        let epoch = self.store.cluster().map(|it| it.epoch);
+        let has_swapped = |it: &Standby| {
+            (it.node, it.copied.holder) == (node, holder) && Some(it.id >> EPOCH_SHIFT) == epoch
+        };
+        is_bind(name) && self.store.standbys().iter().any(|it| it.covers(name) && has_swapped(it))
     }
 
     /// Its node deletes no files of a later standby, and none that a promotion has taken.

@@ -146,9 +146,12 @@ impl Volumes {
         self.standbys.sent.lock().retain(|_, it| it.data.iter().any(has_standby));
     }
 
-    /// The complete and the promoted copies on this node.
+    /// The complete and the promoted copies that this node has received since it joined.
     pub(crate) fn standby_copies(&self) -> Vec<ReportedCopy> {
-        self.replicas().filter_map(Replica::into_report).collect()
+        self.replicas()
+            .filter(|it| it.state.node == self.node_id())
+            .filter_map(Replica::into_report)
+            .collect()
     }
 
     fn replicas(&self) -> impl Iterator<Item = Replica> {
@@ -185,7 +188,7 @@ impl Volumes {
                     .to_owned(),
             ));
         }
-        replica.state.name.clone_from(&request.name);
+        (replica.state.name, replica.state.node) = (request.name.clone(), self.node_id());
         let mut memory = self.standbys.received.lock().remove(&request.name).unwrap_or_default();
         let result = replica.receive((request.id, round), members, &mut memory, reserve(), channel);
         self.standbys.received.lock().insert(request.name.clone(), memory);
