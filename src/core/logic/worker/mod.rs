@@ -497,7 +497,10 @@ impl Worker {
             if bases.contains(id) {
                 continue;
             }
-            if state.reported_status.as_ref() != Some(&state.status) {
+            // Clients take `starting` to mean that the container runs.
+            let is_early = state.status.state == TaskState::Starting
+                && state.current_action == Some(ActionKind::Start);
+            if !is_early && state.reported_status.as_ref() != Some(&state.status) {
                 state.reported_status = Some(state.status.clone());
                 self.report.statuses.push((*id, state.status.clone()));
             }
