@@ -115,6 +115,7 @@ stage_vm() {
   tests/vm.sh --storage
   tests/vm.sh --apparmor
   tests/vm.sh --config
+  tests/vm.sh --freezer
 }
 
 # Every benchmark, against its peer.
