@@ -69,6 +69,7 @@ clean_up() {
 
 load_nginx_image() {
   local root=$swarm_dir/nginx file n
+  rm -rf "$root"*
   mkdir -p "$root"/{etc/nginx,run,var/lib/nginx,var/log/nginx,pages}
   for file in /bin/busybox /usr/sbin/nginx $(ldd /usr/sbin/nginx | grep -o '/[^ ]*'); do
     install -D "$file" "$root$file"
@@ -339,6 +340,23 @@ assert_one_writer() {
   on 1 service rm app_store >/dev/null
 }
 
+# Moves a volume that is being written to each node in turn.   usage: assert_volume_moves MANAGER NODE…
+assert_volume_moves() {
+  local n lines=0 log volume=moved$1
+  load_nginx_image >/dev/null
+  create "$1" --name mover --mount "src=$volume,dst=/data" --stop-signal KILL nginx:local /bin/busybox sh -c \
+    'while /bin/busybox usleep 20000; do echo line >>/data/log; done' >/dev/null
+  wait_for "the first write" compgen -G "$swarm_dir/*/data/volumes/$volume/_data/log"
+  for n in "${@:2}"; do
+    log=$swarm_dir/$n/data/volumes/$volume/_data/log
+    [ -e "$log" ] || on "$1" volume move "$volume" "pi$n" >/dev/null
+    [ "$(grep -c ^pi "$log")" = $lines ] || die "the move to pi$n lost data"
+    echo "pi$n" >>"$log"
+    lines=$((lines + 1))
+  done
+  on "$1" service rm mover >/dev/null
+}
+
 mixed_joins() {
   say "== joins between releases"
   start_nodes 3
@@ -355,6 +373,7 @@ mixed_joins() {
     wait_for "pi3 to prune its unused volume" prints spare on 3 volume prune --all --force
   fi
   [ "$old_level" -ge 7 ] || worker=3 assert_one_writer
+  [ "$old_level" -lt 5 ] || assert_volume_moves 1 1 2 3 1
   swarm_reset
 
   on 2 init --advertise-addr 10.9.1.2 >/dev/null
@@ -363,6 +382,7 @@ mixed_joins() {
   fi
   on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
   swarm_ready 2 2
+  [ "$old_level" -lt 5 ] || assert_volume_moves 2 1 2 1
 }
 
 for release in "$@"; do
