@@ -88,6 +88,7 @@ impl Harness {
             labels: Labels::new(),
             as_written: Default::default(),
             stopped: false,
+            schedule: None,
             task: TaskSpec {
                 container,
                 resources,

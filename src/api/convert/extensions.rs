@@ -35,6 +35,10 @@ pub(crate) fn preserve(
 ) {
     let current = super::service::spec(current, API_VERSION);
     request.stopped = sent.stopped.unwrap_or(current.stopped);
+    request.schedule = sent.schedule.clone().unwrap_or(current.schedule);
+    if sent.time_zone.is_none() && !request.schedule.is_empty() {
+        request.time_zone = current.time_zone;
+    }
     let (new, old) = (&mut request.task_template, current.task_template);
     if sent.task_template.on_disconnect.is_none() {
         new.on_disconnect = old.on_disconnect;

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use crate::api::version::ApiVersion;
+use crate::base::time::Wall;
 use crate::logic::manager::io::View;
 use crate::model::engine::service as json;
 use crate::model::engine::{Empty, Version};
@@ -43,7 +44,16 @@ pub(crate) fn service(service: &Service, view: &View, version: ApiVersion) -> js
         warnings: Vec::new(),
         job_status: service.job.map(|job| json::JobStatus {
             job_iteration: Version { index: job.iteration },
-            last_execution: job.last_execution.to_string(),
+            last_execution: match job.last_execution {
+                Wall(0) if service.runs().is_some() => String::new(),
+                time => time.to_string(),
+            },
+            runs: service.runs().map(|runs| json::JobRuns {
+                running: runs.is_running,
+                failed: runs.has_failed,
+                next: service.next_run().map(|it| it.to_string()),
+                last_success: runs.last_success.map(|it| it.to_string()),
+            }),
         }),
     }
 }
@@ -88,6 +98,8 @@ pub(super) fn normalised_spec(spec: &ServiceSpec) -> json::ServiceSpec {
         networks: Vec::new(),
         endpoint_spec: Some(endpoint(spec)),
         stopped: spec.stopped,
+        schedule: spec.schedule.as_ref().map(|it| it.expression.clone()).unwrap_or_default(),
+        time_zone: spec.schedule.as_ref().map(|it| it.zone.clone()).unwrap_or_default(),
     }
 }
 
@@ -143,7 +155,7 @@ pub(crate) fn status(service: &Service, view: &View) -> json::ServiceStatus {
     json::ServiceStatus {
         running_tasks: count(running.count()),
         desired_tasks: match service.spec.mode {
-            _ if service.spec.stopped => 0,
+            _ if service.spec.stopped || service.awaits_schedule() => 0,
             Mode::Replicated { replicas } => replicas,
             Mode::ReplicatedJob { max_concurrent, total } => {
                 max_concurrent.min(total.saturating_sub(count(completed)))

@@ -12,6 +12,7 @@ use super::validate::{invalid, parse_non_negative, parse_span};
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::base::time::Span;
+use crate::daemon::engine::node::zone_rule;
 use crate::model::engine::Driver;
 use crate::model::engine::service as json;
 use crate::model::engine::task as task_json;
@@ -21,7 +22,7 @@ use crate::model::node::Platform;
 use crate::model::protocol::route::Source;
 use crate::model::service::{
     EndpointMode, EndpointSpec, FailureAction, LogDriver, Mode, NetworkAttachment, OnDisconnect,
-    Placement, Port, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,
+    Placement, Port, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy, Schedule,
     ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,
 };
 use crate::model::spec_check::ValidSpec;
@@ -39,6 +40,10 @@ pub(crate) fn parse(
     if template.networks.is_empty() {
         template.networks = spec.networks;
     }
+    // Only a lease keeps a run on a lost node from overlapping the next one.
+    if !spec.schedule.is_empty() && template.on_disconnect.is_empty() {
+        "stop".clone_into(&mut template.on_disconnect);
+    }
     let parsed = ServiceSpec {
         name,
         labels: spec.labels,
@@ -49,8 +54,22 @@ pub(crate) fn parse(
         endpoint: endpoint(spec.endpoint_spec.unwrap_or_default())?,
         as_written: Default::default(),
         stopped: spec.stopped,
+        schedule: schedule(spec.schedule, spec.time_zone)?,
     };
     parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
+}
+
+fn schedule(expression: String, zone: String) -> Result<Option<Box<Schedule>>, ApiError> {
+    match (expression.is_empty(), zone.is_empty()) {
+        (true, true) => Ok(None),
+        (true, false) => {
+            Err(invalid("a time zone needs a schedule: for the container, set the variable TZ"))
+        }
+        (false, _) => {
+            let zone_rule = zone_rule(&zone).map_err(invalid)?;
+            Ok(Some(Box::new(Schedule { expression, zone, zone_rule })))
+        }
+    }
 }
 
 fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<TaskSpec, ApiError> {

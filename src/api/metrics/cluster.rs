@@ -6,6 +6,7 @@ use crate::daemon::status::ManagerStatus;
 use crate::logic::manager::io::View;
 use crate::model::engine::standby::Standby;
 use crate::model::node::{Availability, NodeState, Role};
+use crate::model::service::Service;
 
 pub(super) fn write(out: &mut Exposition, manager: &ManagerStatus) {
     let view = &manager.view;
@@ -24,6 +25,7 @@ pub(super) fn write(out: &mut Exposition, manager: &ManagerStatus) {
     if has_leader {
         write_nodes(out, view);
         write_services(out, view);
+        write_jobs(out, view);
     }
 }
 
@@ -61,6 +63,27 @@ fn write_services(out: &mut Exposition, view: &View) {
     for (name, status) in &services {
         running.sample(&[("service", name)], status.running_tasks);
     }
+}
+
+fn write_jobs(out: &mut Exposition, view: &View) {
+    if view.services.iter().all(|it| it.runs().is_none()) {
+        return;
+    }
+    let mut write = |name, help, value: fn(&Service) -> Option<u64>| {
+        let mut family = out.family(name, help);
+        for (it, value) in view.services.iter().filter_map(|it| Some((it, value(it)?))) {
+            family.sample(&[("service", it.spec.name.as_str())], value);
+        }
+    };
+    write("job_failed", "Whether the last run of a scheduled job failed.", |it| {
+        Some(it.runs()?.has_failed.into())
+    });
+    write("job_last_success_timestamp_seconds", "Start of the last successful run, or 0.", |it| {
+        Some(it.runs()?.last_success.unwrap_or_default().0 / 1_000_000)
+    });
+    write("job_next_run_timestamp_seconds", "When a scheduled job is next due.", |it| {
+        Some(it.next_run()?.0 / 1_000_000)
+    });
 }
 
 pub(super) fn write_standbys(out: &mut Exposition, standbys: &[Standby]) {

@@ -28,6 +28,7 @@ pub enum ServiceCommand {
     Ps(Ps),
     Rm(Rm),
     Rollback(Rollback),
+    Run(Run),
     Scale(Scale),
     Update(Update),
 }
@@ -143,4 +144,15 @@ pub struct Scale {
     /// services with their number of tasks
     #[argh(positional)]
     pub scales: Vec<String>,
+}
+
+/// Run a job now, and wait for its result
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "run", note = "SERVICE")]
+pub struct Run {
+    /// exit immediately instead of waiting for the result
+    #[argh(switch, short = 'd')]
+    pub detach: bool,
+    #[argh(positional)]
+    pub service: String,
 }

@@ -151,6 +151,12 @@ pub struct ServiceFlags {
     /// [create: (default "keep")]
     #[argh(option, arg_name = "string")]
     pub on_disconnect: Option<String>,
+    /// run as a job at the times of a cron expression, such as "30 3 * * *"
+    #[argh(option, arg_name = "string", from_str_fn(value::schedule))]
+    pub schedule: Option<String>,
+    /// time zone of the schedule, such as "Europe/Berlin" [create: (default "UTC")]
+    #[argh(option, arg_name = "string")]
+    pub time_zone: Option<String>,
 }
 
 /// The flags of the health check.

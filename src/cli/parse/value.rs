@@ -187,6 +187,14 @@ pub(crate) fn preference(text: &str) -> Result<String, String> {
     Ok(descriptor.to_owned())
 }
 
+/// A cron expression, which the daemon checks. An empty one would make the job run at once.
+pub(crate) fn schedule(text: &str) -> Result<String, String> {
+    match text {
+        "" => Err("write a cron expression, such as \"30 3 * * *\"".to_owned()),
+        text => Ok(text.to_owned()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

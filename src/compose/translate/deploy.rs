@@ -39,6 +39,23 @@ pub(super) fn mode(service: &Field<'_>, is_awaited: bool) -> ServiceMode {
     result
 }
 
+/// The cron expression and the time zone from `x-skep`. `is_awaited` is as for [`mode`].
+pub(super) fn schedule(service: &Field<'_>, is_awaited: bool) -> (String, String) {
+    let Some(extensions) = service.get("x-skep") else { return Default::default() };
+    let expression = extensions.text("schedule").unwrap_or_default();
+    match extensions.get("schedule") {
+        Some(field) if expression.is_empty() => {
+            field.error("write a cron expression, such as \"30 3 * * *\"")
+        }
+        Some(field) if is_awaited => field.error(
+            "another service waits for this job to complete, but a deploy does not run a scheduled \
+             job: remove that condition from depends_on",
+        ),
+        Some(_) | None => {}
+    }
+    (expression, extensions.text("time_zone").unwrap_or_default())
+}
+
 /// Without any setting, a service with a `deploy` section restarts always under Swarm's defaults.
 /// Any other may be a command that should run once, so it restarts only after a failure. A job runs
 /// once.

@@ -58,7 +58,8 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     container.configs = payloads::configs(scope, field);
     let mut labels = scope.labels(deploy.as_ref());
     labels.insert(LABEL_IMAGE.to_owned(), container.image.clone());
-    let mode = deploy::mode(field, is_job);
+    let (schedule, time_zone) = deploy::schedule(field, is_job);
+    let mode = deploy::mode(field, is_job || !schedule.is_empty());
     let is_job = mode.replicated_job.is_some() || mode.global_job.is_some();
     let rollout = |key| deploy::update_config(&deploy.as_ref()?.get(key)?, is_job);
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
@@ -85,6 +86,8 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         },
         mode,
         update_config,
+        schedule,
+        time_zone,
         rollback_config: rollout("rollback_config"),
         endpoint_spec: Some(EndpointSpec {
             mode: endpoint_mode.unwrap_or_default().to_owned(),

@@ -46,7 +46,9 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
 ];
 
 /// The keys of the `x-skep` mappings, for suggestions.
-const EXTENSIONS: [&str; 15] = [
+const EXTENSIONS: [&str; 17] = [
+    "schedule",
+    "time_zone",
     "standby",
     "node",
     "interval",

@@ -33,6 +33,7 @@ pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {
         labels: Labels::new(),
         as_written: Default::default(),
         stopped: false,
+        schedule: None,
         task: TaskSpec {
             container: ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() },
             resources: Resources::default(),

@@ -12,7 +12,7 @@ use super::service::Labels;
 use crate::base::id::ClusterId;
 
 /// The highest feature level that this release supports ([`super::encoding::schema`]).
-pub const FEATURE_LEVEL: u32 = 9;
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -179,6 +179,7 @@ fn service_spec(mode: Mode) -> ServiceSpec {
         endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports: vec![port(PublishMode::Host)] },
         as_written: Default::default(),
         stopped: false,
+        schedule: None,
     }
 }
 

@@ -11,7 +11,7 @@ use super::protocol::route::{LISTENERS_MAX, Source};
 use super::protocol::tunnel;
 use super::service::{
     ContainerSpec, DeviceRule, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
-    RestartPolicy, ServiceSpec, TaskSpec, check_tmpfs_option,
+    RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, check_tmpfs_option,
 };
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
@@ -93,6 +93,7 @@ impl ServiceSpec {
     /// Reports the first violated rule.
     pub fn validate_request(self) -> Result<ValidSpec, SpecError> {
         self.task.container.mounts.iter().try_for_each(check_volume)?;
+        check_schedule(&self)?;
         self.validate()
     }
 }
@@ -294,6 +295,23 @@ fn check_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
         return reject("Jobs may not have an update config");
     }
     Ok(())
+}
+
+fn check_schedule(spec: &ServiceSpec) -> Result<(), SpecError> {
+    let Some(schedule) = &spec.schedule else { return Ok(()) };
+    if !spec.mode.is_job() {
+        return reject(
+            "only a job has a schedule: create the service as a replicated-job or global-job",
+        );
+    }
+    let restart = &spec.task.restart;
+    if restart.condition != RestartCondition::None && restart.max_attempts == 0 {
+        return reject(
+            "a scheduled job cannot restart without a limit, because a failing run would never end: \
+             turn restarts off, or set a maximum number of attempts",
+        );
+    }
+    schedule.check().map_err(SpecError)
 }
 
 /// Refuses more published ports of one service than a node can listen on.

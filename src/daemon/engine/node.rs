@@ -13,6 +13,7 @@ use crate::daemon::node_info::HostInfo;
 use crate::daemon::requests::Request;
 use crate::daemon::status::NodeStatus;
 use crate::host::dataplane::{Dataplane, DataplaneConfig};
+pub(crate) use crate::host::os::time_zone::zone_rule;
 use crate::host::pki::Credentials;
 use crate::host::{floating_ip, usage};
 use crate::logic::image_gc;

@@ -178,6 +178,7 @@ impl EventLoop {
             if let Some(exit) = self.exit.take() {
                 break exit;
             }
+            waiter.follow_wall_clock(self.node.follows_wall_clock());
             let node = self.node.deadline(self.host.clock.mono());
             let deadlines = [node, self.executor.deadline(), self.discovery.deadline()];
             let event =

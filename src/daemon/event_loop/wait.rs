@@ -13,6 +13,7 @@ use crate::daemon::executor::actions::to_exit;
 use crate::daemon::host::Host;
 use crate::host::os::alarm::Alarm;
 use crate::host::os::clock::Clock;
+use crate::host::os::clock_steps::ClockSteps;
 use crate::host::runtime::ExitEvent;
 
 /// The sources of events. Their senders live as long as the daemon.
@@ -22,11 +23,29 @@ pub(crate) struct Waiter<'a> {
     exits: Receiver<ExitEvent>,
     clock: Clock,
     alarm: Alarm,
+    clock_steps: Option<ClockSteps>,
 }
 
 impl<'a> Waiter<'a> {
     pub(crate) fn new(host: &Host, events: &'a Receiver<Event>) -> Self {
-        Self { events, exits: host.runtime.events(), clock: host.clock, alarm: Alarm::default() }
+        Self {
+            events,
+            exits: host.runtime.events(),
+            clock: host.clock,
+            alarm: Alarm::default(),
+            clock_steps: None,
+        }
+    }
+
+    /// Sets whether a step of the wall clock ends a wait.
+    pub(crate) fn follow_wall_clock(&mut self, is_needed: bool) {
+        let open = || {
+            let warn =
+                |err: &_| log::warn!("scheduled jobs may run late after a clock step: {err}");
+            ClockSteps::open().inspect_err(warn).ok()
+        };
+        let current = self.clock_steps.take();
+        self.clock_steps = is_needed.then(|| current.or_else(open)).flatten();
     }
 
     /// Returns the first event, or `None` at the deadline.
@@ -54,6 +73,12 @@ impl<'a> Waiter<'a> {
             self.alarm.wait_until(self.clock.instant(deadline)).await;
             None
         };
-        queued.or(exited).or(gossip).or(timer).await
+        let clock_step = async {
+            match &self.clock_steps {
+                Some(steps) if steps.next().await.is_ok() => None,
+                Some(_) | None => pending().await,
+            }
+        };
+        queued.or(exited).or(gossip).or(timer).or(clock_step).await
     }
 }

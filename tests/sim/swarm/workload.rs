@@ -452,6 +452,7 @@ pub(super) fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpe
         labels: BTreeMap::new(),
         as_written: Default::default(),
         stopped: false,
+        schedule: None,
         task: TaskSpec {
             container: ContainerSpec {
                 image: image.to_owned(),

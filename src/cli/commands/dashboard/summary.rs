@@ -99,6 +99,12 @@ fn service(service: &Service, updated: u64) -> Value {
         "mode": mode(service),
         "stopped": service.spec.stopped,
         "periodic": is_periodic(service),
+        "runs": service.runs().map(|it| json!({
+            "running": it.running,
+            "failed": it.failed,
+            "next": it.next.as_deref().and_then(millis),
+            "lastSuccess": it.last_success.as_deref().and_then(millis),
+        })),
         "running": status.running_tasks,
         "desired": status.desired_tasks,
         "completed": status.completed_tasks,

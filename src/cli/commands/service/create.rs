@@ -45,10 +45,12 @@ pub(crate) fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
 /// Builds the spec from the flags.
 fn spec(args: &Create) -> Result<ServiceSpec, CliError> {
     let ports = args.publish.iter().flatten().cloned().collect();
+    let is_scheduled = args.shared.schedule.is_some();
+    let default_mode = if is_scheduled { "replicated-job" } else { "replicated" };
     let mut spec = ServiceSpec {
         name: args.name.clone().unwrap_or_default(),
         labels: labels(&args.label),
-        mode: mode(args.mode.as_deref().unwrap_or("replicated"), &args.shared)?,
+        mode: mode(args.mode.as_deref().unwrap_or(default_mode), &args.shared)?,
         endpoint_spec: Some(EndpointSpec { mode: "vip".to_owned(), ports }),
         ..ServiceSpec::default()
     };
@@ -62,6 +64,9 @@ fn spec(args: &Create) -> Result<ServiceSpec, CliError> {
     });
     task.networks = args.network.clone();
     task.container_spec = Some(container(args)?);
+    if is_scheduled && args.shared.restart_max_attempts.is_none() {
+        "none".clone_into(&mut task.restart_policy.get_or_insert_default().condition);
+    }
     flags::apply(&mut spec, &args.shared);
     spec.task_template.restart_policy.take_if(|it| *it == RestartPolicy::default());
     Ok(spec)

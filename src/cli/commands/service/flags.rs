@@ -39,6 +39,8 @@ pub(super) fn apply(spec: &mut ServiceSpec, args: &ServiceFlags) {
     if let Some(mode) = &args.endpoint_mode {
         spec.endpoint_spec.get_or_insert_default().mode = mode.to_lowercase();
     }
+    set(&mut spec.schedule, &args.schedule);
+    set(&mut spec.time_zone, &args.time_zone);
     update_config(&mut spec.update_config, args);
     rollback_config(&mut spec.rollback_config, args);
 }

@@ -75,6 +75,9 @@ fn replicas(service: &Service) -> String {
     if service.spec.stopped {
         return text + " (stopped)";
     }
+    if let Some(summary) = super::schedule::summary(service) {
+        return format!("{text} ({summary})");
+    }
     let placement = service.spec.task_template.placement.as_ref();
     let max_per_node = placement.map_or(0, |placement| placement.max_replicas);
     if service.spec.mode.replicated.is_some() && max_per_node > 0 {

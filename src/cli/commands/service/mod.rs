@@ -15,6 +15,7 @@ pub mod pretty;
 pub mod progress;
 pub mod ps;
 pub mod scale;
+pub mod schedule;
 pub mod update;
 pub mod watch;
 
@@ -35,6 +36,7 @@ pub(crate) fn run(command: ServiceCommand, ctx: &mut Context) -> Result<(), CliE
         ServiceCommand::Ps(args) => ps::run(&args, ctx),
         ServiceCommand::Rm(args) => remove(&args, ctx),
         ServiceCommand::Rollback(args) => rollback(&args, ctx),
+        ServiceCommand::Run(args) => schedule::run(&args, ctx),
         ServiceCommand::Scale(args) => scale::run(&args, ctx),
         ServiceCommand::Update(update) => update::run(update, ctx),
     }

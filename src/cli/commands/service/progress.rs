@@ -54,6 +54,9 @@ fn watch(
     ctx.flush()?;
     loop {
         let snapshot = fetch_snapshot(&ctx.client, id)?;
+        if let Some(text) = super::schedule::describe(&snapshot.service) {
+            return if quiet { Ok(()) } else { ctx.print_line(&format!("Schedule: {text}")) };
+        }
         let millis = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
         let outcome = watch.step(millis, &snapshot);
         if !quiet {

@@ -31,7 +31,10 @@ pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
         ctx.print(&text)?;
     }
     ctx.flush()?;
-    for Service { spec, warnings, .. } in &services {
+    for service @ Service { spec, warnings, .. } in &services {
+        if let Some(text) = super::schedule::describe(service).filter(|_| !list.quiet) {
+            ctx.print_error(&format!("Schedule of {}: {text}", spec.name))?;
+        }
         for text in warnings {
             ctx.print_error(&format!("WARNING: service {}: {}", spec.name, sanitize(text)))?;
         }

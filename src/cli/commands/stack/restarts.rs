@@ -37,6 +37,11 @@ pub(super) fn add(
             spec.clone_from(&current.spec);
             spec.stopped &= options.no_start;
         }
+        // A restart would run the job outside its schedule.
+        if !spec.schedule.is_empty() {
+            service.retry = super::cluster::is_held(current);
+            continue;
+        }
         let [old, new] = [&current.spec, spec].map(|it| it.labels.get(LABEL_DEPENDENCIES));
         let is_requested = old.zip(new).is_some_and(|(old, new)| old != new)
             || options.recreated.contains(&spec.name);

@@ -11,7 +11,7 @@ use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::Now;
 use crate::logic::allocator;
-use crate::logic::orchestrator::{history_limit, jobs};
+use crate::logic::orchestrator::{history_limit, job_status};
 use crate::logic::restore::hold_reason;
 use crate::logic::scheduler::TASKS_PER_NODE_MAX;
 use crate::model::entry::{Change, Precondition};
@@ -161,7 +161,8 @@ impl Manager {
         let service = Service {
             id,
             meta: Meta::default(),
-            job: jobs::next_run(spec.mode, None, request.now.wall),
+            job: job_status(&self.leader.planned, None, &spec, false, request.now.wall)
+                .map_err(CommandError::Precondition)?,
             spec,
             previous_spec: None,
             spec_version: self.raft.last_index() + 1,
@@ -191,24 +192,7 @@ impl Manager {
         let is_rollback = spec.is_none();
         let mut spec = match spec {
             Some(spec) => spec.into_spec(),
-            None => {
-                service.update_status = Some(UpdateStatus {
-                    state: UpdateState::RollbackStarted,
-                    started: Some(request.now.wall),
-                    completed: None,
-                    message: "manually requested rollback".to_owned(),
-                });
-                let previous = service.previous_spec.take();
-                if let Some(previous) = &previous {
-                    self.check_rollback_files(&previous.task.container)?;
-                }
-                *previous.ok_or_else(|| {
-                    CommandError::Invalid(format!(
-                        "rpc error: code = FailedPrecondition desc = service {id} does not have a \
-                         previous spec"
-                    ))
-                })?
-            }
+            None => self.start_rollback(&mut service, request.now)?,
         };
         if old.spec.stopped {
             spec.stopped |= is_rollback;
@@ -236,7 +220,11 @@ impl Manager {
             service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
         }
         service.ports = ports;
-        service.job = jobs::next_run(service.spec.mode, service.job, request.now.wall);
+        let is_forced = service.spec.task.force_update > old.spec.task.force_update
+            && !(is_rollback || old.spec.stopped || service.spec.stopped);
+        service.job =
+            job_status(&self.leader.planned, Some(old), &service.spec, is_forced, request.now.wall)
+                .map_err(CommandError::Precondition)?;
         let current = Precondition::Version(ObjectId::Service(id), version);
         let unused =
             credentials::remove_unused(&self.leader.planned, request.now.wall, old, Some(&service));
@@ -244,6 +232,24 @@ impl Manager {
         changes.extend(unused);
         self.write_request(request, vec![current], changes)?;
         Ok(None)
+    }
+
+    /// Marks the service as rolling back, and takes its previous spec.
+    fn start_rollback(&self, service: &mut Service, now: Now) -> Result<ServiceSpec, CommandError> {
+        let previous = service.previous_spec.take().ok_or_else(|| {
+            CommandError::Invalid(format!(
+                "rpc error: code = FailedPrecondition desc = service {} does not have a previous spec",
+                service.id
+            ))
+        })?;
+        self.check_rollback_files(&previous.task.container)?;
+        service.update_status = previous.schedule.is_none().then(|| UpdateStatus {
+            state: UpdateState::RollbackStarted,
+            started: Some(now.wall),
+            completed: None,
+            message: "manually requested rollback".to_owned(),
+        });
+        Ok(*previous)
     }
 
     /// Writes one object.

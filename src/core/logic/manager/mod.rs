@@ -15,6 +15,7 @@
 //! commit. An idle manager without peers has no deadline.
 
 mod bootstrap;
+mod clock;
 mod command;
 mod credentials;
 mod delivery;
@@ -150,6 +151,8 @@ struct LeaderState {
     waiting: BTreeSet<ServiceId>,
     /// Timers for reconciling services.
     timers: BTreeMap<ServiceId, Time>,
+    /// Both clocks, as of the wall clock's last step.
+    clocks: Now,
     /// Nodes that are down, and when their tasks become orphaned.
     down: BTreeMap<NodeId, Time>,
     /// Nodes that reconnected after being down and have not yet reported their tasks.
@@ -195,6 +198,7 @@ impl Manager {
         }
         self.retry_bootstrap(now, out);
         self.evict_nodes(now);
+        self.observe_clock(now);
         let can_propose = self.leadership == Leadership::Active && self.raft.accepts_proposals();
         if can_propose && self.is_blocked(now) {
             if self.has_reserve() {

@@ -71,7 +71,9 @@ impl LocalManager {
         match input {
             Input::Tick => {
                 self.proposals.retry(now, &mut self.inputs);
-                if self.state.deadline().is_some_and(|deadline| deadline <= now) {
+                if self.state.deadline().is_some_and(|deadline| deadline <= now)
+                    || (self.state.has_clock_stepped(cx.now) && self.state.follows_wall_clock())
+                {
                     self.push(manager::io::Input::Tick);
                 }
             }

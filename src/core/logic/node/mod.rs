@@ -319,6 +319,12 @@ impl Node {
         self.manager.as_ref().is_some_and(|it| it.is_leader())
     }
 
+    /// Whether the node needs [`Input::Tick`] after a step of the wall clock.
+    #[must_use]
+    pub fn follows_wall_clock(&self) -> bool {
+        self.manager.as_ref().is_some_and(|it| it.state.follows_wall_clock())
+    }
+
     /// `None` on a worker, and until the store has the cluster's CA.
     #[must_use]
     pub fn trust(&self) -> Option<&TrustRecord> {

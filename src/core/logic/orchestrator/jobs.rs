@@ -1,6 +1,6 @@
 //! Jobs: tasks that run to completion, counted by runs (swarmkit `orchestrator/jobs`).
 //!
-//! Every update of a job starts a new run, whose number its tasks carry. A slot is done once a task
+//! An update or a schedule starts a new run, whose number its tasks carry. A slot is done once a task
 //! of the run has completed in it. Failed tasks follow the restart policy, where `any` means
 //! `on-failure`. A slot that exhausts the policy stays empty until the next run (Swarm would
 //! restart it forever).
@@ -22,7 +22,7 @@ use crate::model::task::{Task, TaskState};
 #[must_use]
 pub(crate) fn next_run(mode: Mode, last: Option<JobStatus>, now: Wall) -> Option<JobStatus> {
     let iteration = last.map_or(0, |last| last.iteration + 1);
-    mode.is_job().then_some(JobStatus { iteration, last_execution: now })
+    mode.is_job().then_some(JobStatus { iteration, last_execution: now, ..JobStatus::default() })
 }
 
 /// The job's current run number; 0 for other services.
@@ -97,7 +97,7 @@ pub(super) fn reconcile_global(tx: &mut Transaction<'_>) {
 
 /// Whether the slot has no desired task of this run and its last task was told to stop. A task that
 /// failed meanwhile has no successor yet; it gets one unless the run's attempts are exhausted,
-/// regardless of the window.
+/// regardless of the window. A scheduled job waits for its next run instead.
 fn was_stopped(tx: &Transaction<'_>, ids: &[TaskId]) -> bool {
     let policy = &tx.service().spec.task.restart;
     let failed = current_run_tasks(tx, ids).filter(|task| restart::exited_on_its_own(task)).count();
@@ -109,7 +109,8 @@ fn was_stopped(tx: &Transaction<'_>, ids: &[TaskId]) -> bool {
         state => nodes::was_unfit(task) || (state.is_terminal() && may_retry),
     };
     let mut tasks = current_run_tasks(tx, ids);
-    !tasks.any(|task| task.should_run() || task.status.state == TaskState::Complete)
+    tx.service().spec.schedule.is_none()
+        && !tasks.any(|task| task.should_run() || task.status.state == TaskState::Complete)
         && current_run_tasks(tx, ids).next_back().is_some_and(needs_successor)
 }
 

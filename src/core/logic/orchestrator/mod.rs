@@ -18,6 +18,7 @@ mod placement;
 mod reaper;
 mod replicated;
 mod restart;
+mod schedule;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ pub(crate) use self::nodes::{
 };
 pub use self::reaper::limit as history_limit;
 pub(crate) use self::restart::{BACKOFF_MAX, is_early_exit};
+pub(crate) use self::schedule::job_status;
 pub(crate) use self::standby::execute as execute_standby_command;
 pub use self::transaction::Transaction;
 pub(crate) use self::transaction::{satisfies_constraints, status};
@@ -60,6 +62,7 @@ pub struct ServiceState {
     moving: BTreeMap<TaskId, TaskId>,
     /// The update in progress.
     update: Option<update::RollingUpdate>,
+    schedule: schedule::Timers,
 }
 
 impl ServiceState {
@@ -110,6 +113,9 @@ pub fn reconcile(
     } else {
         reconcile_slots(tx, service_state, wake);
     }
+    while schedule::advance(tx, service_state, wake) {
+        reconcile_slots(tx, service_state, wake);
+    }
     if !service.spec.mode.is_job() && !service.spec.stopped {
         // A rollback changes which tasks are outdated, and so which ones each slot keeps. This
         // repeats at most once, because a rollback is never rolled back.
@@ -152,7 +158,9 @@ fn reconcile_slots(
     nodes::reconcile_lost(tx, service_state);
     restart::replace_exited(tx, service_state, wake);
     moves::stop_tasks(tx);
+    schedule::stop_stuck_tasks(tx);
     match tx.service().spec.mode {
+        _ if tx.service().awaits_schedule() => {}
         Mode::Replicated { replicas } => {
             replicated::scale(tx, replicas);
             replicated::refill(tx);

@@ -41,9 +41,11 @@ pub(crate) const BACKOFF_MAX: Span = Span::from_secs(300);
 
 /// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
 /// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
-/// must complete, except under Compose: a migration or a one-off task must not run twice.
+/// must complete, except under Compose or with a schedule: those must not run twice.
 pub(super) fn may_reschedule(service: &Service) -> bool {
-    (service.spec.mode.is_job() && !is_compose(&service.spec.labels))
+    (service.spec.mode.is_job()
+        && !is_compose(&service.spec.labels)
+        && service.spec.schedule.is_none())
         || match service.spec.task.restart.condition {
             RestartCondition::None => false,
             RestartCondition::OnFailure | RestartCondition::Any => true,

@@ -479,9 +479,9 @@ pub(crate) fn satisfies_constraints(node: &Node, constraints: &[String]) -> bool
     constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
 }
 
-/// Sort key for creation order. The spec version comes first because the wall clock can jump.
-pub(super) fn creation_order(task: &Task) -> (u64, Wall, Option<Wall>) {
-    (task.spec_version, task.meta.created, task.not_before)
+/// Sort key for creation order. The counters come first because the wall clock can jump.
+pub(super) fn creation_order(task: &Task) -> (u64, u64, Wall, Option<Wall>) {
+    (task.spec_version, task.job_iteration, task.meta.created, task.not_before)
 }
 
 /// A status with no error, pid, exit code or ports.

@@ -1,4 +1,4 @@
-//! Why services need the user: they are held, or their data is missing, outdated or split.
+//! Why services need the user: they are held, a run has failed, or their data is missing, outdated or split.
 //! Every command and page that reports this uses these texts.
 
 use crate::base::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,18 @@ pub fn of_copy(view: &View, name: &str, node: NodeId) -> Option<String> {
     copy_problem(name, view.volumes.get(name)?, nodes().find(|it| it.id == node)?, nodes())
 }
 
+fn of_runs(service: &Service) -> Option<String> {
+    let (name, runs) = (&service.spec.name, service.runs().filter(|_| !service.spec.stopped)?);
+    if runs.is_overdue {
+        return Some(format!(
+            "its run has not ended, so later runs are skipped: see 'skep service ps {name}'"
+        ));
+    }
+    runs.has_failed.then(|| {
+        format!("its last run failed: see 'skep service logs {name}', and retry with 'skep service run {name}'")
+    })
+}
+
 /// The causes and remedies for each service that has any, by the service's name.
 #[must_use]
 pub fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
@@ -51,6 +63,9 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
     }
     let mut found: BTreeMap<_, Vec<_>> =
         found.into_iter().map(|(name, texts)| (name, texts.into_iter().collect())).collect();
+    for (service, text) in view.services.iter().filter_map(|it| Some((it, of_runs(it)?))) {
+        found.entry(service.spec.name.as_str()).or_default().push(text);
+    }
     for service in &view.services {
         let (name, Some(reason)) = (service.spec.name.as_str(), hold_reason(service)) else {
             continue;

@@ -14,6 +14,8 @@ engine! {
             task_template: TaskExtensions,
             endpoint_spec: EndpointExtensions,
             stopped: Option<bool>,
+            schedule: Option<String>,
+            time_zone: Option<String>,
         }
     }
 

@@ -41,6 +41,10 @@ engine! {
             endpoint_spec: Option<EndpointSpec>,
             /// skep's extension: the service runs no task until this is cleared.
             stopped: bool,
+            /// skep's extension: the cron expression at which the job runs.
+            schedule: String,
+            /// skep's extension: the schedule's time zone. Empty means UTC.
+            time_zone: String,
         }
     }
 
@@ -128,7 +132,21 @@ engine! {
     /// The latest execution of a job.
     JobStatus {
         always { job_iteration: Version }
-        omit { last_execution: String as time }
+        omit {
+            last_execution: String as time,
+            /// skep's extension, for a scheduled job.
+            runs: Option<JobRuns>,
+        }
+    }
+
+    /// The state of a scheduled job.
+    JobRuns {
+        always {
+            running: bool,
+            /// The last run that has ended did not complete.
+            failed: bool,
+        }
+        omit { next: Option<String> as time, last_success: Option<String> as time }
     }
 
     /// The response to `POST /skep/services/check`, which validates a spec and writes nothing.
@@ -155,5 +173,13 @@ engine! {
             #[serde(serialize_with = "super::null_if_empty")]
             warnings: Vec<String>,
         }
+    }
+}
+
+impl Service {
+    /// `None` unless the service is a scheduled job.
+    #[must_use]
+    pub fn runs(&self) -> Option<&JobRuns> {
+        self.job_status.as_ref()?.runs.as_ref()
     }
 }

@@ -19,12 +19,14 @@ use crate::base::time::{Span, Wall};
 
 mod options;
 mod port;
+mod schedule;
 mod update;
 
 pub use self::options::{Confinement, ContainerOptions, LocalNetwork};
 pub use self::options::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
 pub use self::options::{DeviceRule, check_tmpfs_option};
 pub use self::port::{Port, Protocol, PublishMode};
+pub use self::schedule::{Runs, Schedule};
 pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 
 /// Stands for the address of the task's own node in a line of its `/etc/hosts`.
@@ -57,10 +59,13 @@ pub struct Service {
 /// The current run of a job (swarmkit `api/objects.proto` JobStatus).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStatus {
-    /// Incremented by every service update. Identifies the tasks of this run.
+    /// Identifies the tasks of this run. Without a schedule, every update increments it.
     pub iteration: u64,
     /// When this run started.
     pub last_execution: Wall,
+    /// Only set for a job with a schedule.
+    #[serde(with = "Since::<10>")]
+    pub runs: Runs,
 }
 
 /// The desired state of a service. [`super::spec_check::ValidSpec`] is the validated form.
@@ -84,6 +89,9 @@ pub struct ServiceSpec {
     /// The service runs no task, but keeps its slots, logs, ports and claims.
     #[serde(with = "Since::<8>")]
     pub stopped: bool,
+    /// The job runs at these times, instead of after each update.
+    #[serde(with = "Since::<10>")]
+    pub schedule: Option<Box<Schedule>>,
 }
 
 impl ServiceSpec {

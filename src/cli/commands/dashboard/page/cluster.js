@@ -160,7 +160,9 @@ function taskHealth(task, isWanted, isPeriodic) {
  */
 function serviceHealth(service, tasks) {
   const { running, desired, update, warnings } = service;
-  if (warnings.length > 0) return health("bad", "Blocked", warnings.map((text) => `${capitalize(text)}.`).join(" "));
+  const problem = warnings.map((text) => `${capitalize(text)}.`).join(" ");
+  if (service.runs && !service.runs.running && !service.stopped) return scheduleHealth(service.runs, problem);
+  if (problem) return health("bad", "Blocked", problem);
   if (service.stopped) return running > 0 ? health("busy", "Stopping") : health("idle", "Stopped");
   const isJob = service.mode.endsWith("job");
   const failed = tasks.find((task) => task.state === "failed" || task.state === "rejected");
@@ -194,6 +196,21 @@ function serviceHealth(service, tasks) {
   }
   if (blocked) return health("warn", "Degraded", cause);
   return recentFailure ? health("warn", "Restarted", recentFailure) : health("ok", "Running");
+}
+
+/**
+ * The health of a scheduled job between two runs.
+ * @param {NonNullable<ServiceSummary["runs"]>} runs
+ * @param {string} problem
+ */
+function scheduleHealth({ failed, next, lastSuccess }, problem) {
+  const seconds = Math.ceil(((next ?? 0) - Date.now()) / 1000);
+  const times = dotted(
+    seconds > 0 ? `Next run in ${duration(seconds)}` : "The next run is due",
+    lastSuccess === null ? "" : `last success ${ago(lastSuccess)}`,
+  );
+  if (problem) return health("bad", failed ? "Failed" : "Blocked", `${problem} ${times}`);
+  return health("idle", "Scheduled", times);
 }
 
 /**

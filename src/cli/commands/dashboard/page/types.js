@@ -23,6 +23,8 @@
  * @property {string} mode
  * @property {boolean} stopped
  * @property {boolean} periodic Its restart delay runs it on a schedule.
+ * @property {{running: boolean, failed: boolean, next: number | null, lastSuccess: number | null} | null} runs
+ *   The state of a scheduled job.
  * @property {number} running
  * @property {number} desired
  * @property {number} completed

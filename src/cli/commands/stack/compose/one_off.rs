@@ -31,6 +31,7 @@ pub(super) fn derive(
     let once = ReplicatedJob { max_concurrent: Some(1), total_completions: Some(1) };
     spec.mode = ServiceMode { replicated_job: Some(once), ..ServiceMode::default() };
     (spec.update_config, spec.rollback_config) = (None, None);
+    (spec.schedule, spec.time_zone) = Default::default();
     let container_name = container(spec).labels.remove(CONTAINER_NAME);
     let key = spec.labels.get(SERVICE);
     let is_kept = |alias: &String| {

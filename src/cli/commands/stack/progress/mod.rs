@@ -8,6 +8,7 @@ pub(super) use self::snapshot::{Outage, Snapshot, correct_states, has_ended};
 use super::options::Goal;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
+use crate::cli::commands::service::schedule;
 use crate::cli::output::age::{now_micros, parse_micros};
 use crate::cli::output::{cause, task_pull};
 use crate::compose::stack::Condition;
@@ -127,6 +128,10 @@ impl Progress {
 
     /// Evaluates a snapshot taken at `now`, in milliseconds.
     pub(super) fn step(&mut self, now: u64, service: &Service, snapshot: &Snapshot) {
+        if let Some(text) = schedule::describe(service) {
+            (self.started, self.ready, self.converged, self.summary) = (true, true, true, text);
+            return;
+        }
         let slots = snapshot.slots(service);
         let latest: Vec<&Task> = slots.values().filter_map(|tasks| tasks.last().copied()).collect();
         let count =
@@ -162,12 +167,7 @@ impl Progress {
         self.pull = task_pull::combined(latest.iter().copied());
         let waiting = slots.values().find(|it| it.last().is_some_and(|it| !is_settled(it)));
         if let Some(tasks) = waiting.filter(|_| !self.ready) {
-            let failed = tasks.iter().rfind(|task| !task.status.err.is_empty());
-            let failed = failed.filter(|task| !self.preexisting.contains(&task.id));
-            self.summary.push_str(&match (failed, tasks.last()) {
-                (Some(task), _) => format!(", {}", describe(task, service)),
-                (None, task) => format!(", {}", task.map_or("", |task| &task.status.state)),
-            });
+            self.describe_waiting_slot(tasks, service);
         }
         if self.failure.is_none() {
             self.failure = self.update_failure(service).or_else(|| {
@@ -186,6 +186,15 @@ impl Progress {
         self.ready_since = is_up.then(|| unchanged.unwrap_or((now, ids)));
         self.has_crashed |= self.attempts.values().any(|tasks| tasks.len() > 1);
         self.update_convergence(now, service);
+    }
+
+    fn describe_waiting_slot(&mut self, tasks: &[&Task], service: &Service) {
+        let failed = tasks.iter().rfind(|task| !task.status.err.is_empty());
+        let failed = failed.filter(|task| !self.preexisting.contains(&task.id));
+        self.summary.push_str(&match (failed, tasks.last()) {
+            (Some(task), _) => format!(", {}", describe(task, service)),
+            (None, task) => format!(", {}", task.map_or("", |task| &task.status.state)),
+        });
     }
 
     fn update_convergence(&mut self, now: u64, service: &Service) {

@@ -420,7 +420,8 @@ impl Merge {
             }
         }
         let mode = mode_of(task, 1);
-        let job = JobStatus { iteration: task.job_iteration, last_execution: self.now };
+        let job =
+            JobStatus { iteration: task.job_iteration, last_execution: self.now, ..<_>::default() };
         Ok(Service {
             id: task.service,
             meta: Meta::default(),
@@ -434,6 +435,7 @@ impl Merge {
                 endpoint: EndpointSpec { ports: task.ports.clone(), ..EndpointSpec::default() },
                 as_written: Default::default(),
                 stopped: false,
+                schedule: None,
             },
             previous_spec: None,
             spec_version: REPORTED_VERSION,

@@ -1,0 +1,99 @@
+//! `service run`, and the descriptions of scheduled jobs.
+
+use std::time::Duration;
+
+use super::{find, progress, update};
+use crate::base::duration::human_duration;
+use crate::base::escape;
+use crate::cli::args::service::Run;
+use crate::cli::client::query::Filters;
+use crate::cli::client::retry_on_conflict;
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::age::{now_micros, parse_micros};
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+use crate::model::restore::HELD_PREFIX;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
+    let service = retry_on_conflict(|| {
+        let mut service = find(&ctx.client, &args.service)?;
+        if let Some(reason) = refusal(&service) {
+            return Err(plain(format!("cannot run service {}: {reason}", service.spec.name)));
+        }
+        let counter = &mut service.spec.task_template.force_update;
+        *counter = counter.wrapping_add(1);
+        update::send(&ctx.client, &service.id, service.version.index, &service.spec, "")?;
+        Ok(service)
+    })?;
+    ctx.print_line(&args.service)?;
+    match service.runs() {
+        _ if args.detach => Ok(()),
+        Some(_) => wait_for_result(ctx, &service.id),
+        None => progress::wait(ctx, &service.id, &args.service, false),
+    }
+}
+
+fn refusal(service: &Service) -> Option<&'static str> {
+    let is_held = service.update_status.iter().any(|it| it.message.starts_with(HELD_PREFIX));
+    match service.job_status {
+        None => Some("it is not a job; restart it with 'skep service update --force'"),
+        _ if service.spec.stopped => Some("it is stopped; use 'skep compose start' first"),
+        _ => is_held.then_some("it is held since the cluster was recovered; deploy it again first"),
+    }
+}
+
+/// Prints the errors of the current run until it ends.
+fn wait_for_result(ctx: &mut Context, id: &str) -> Result<(), CliError> {
+    let mut printed = Vec::new();
+    ctx.flush()?;
+    loop {
+        let service = find(&ctx.client, id)?;
+        let run = service.job_status.as_ref().map(|it| &it.job_iteration);
+        let tasks: Vec<Task> =
+            ctx.client.get(&Filters::default().with("service", id).append_to("/tasks")?)?;
+        for task in tasks.into_iter().filter(|it| it.job_iteration.as_ref() == run) {
+            if !task.status.err.is_empty() && !printed.contains(&task.status.err) {
+                ctx.print_error(&escape::single_line(&task.status.err))?;
+                printed.push(task.status.err);
+            }
+        }
+        match service.runs() {
+            Some(runs) if runs.running => std::thread::sleep(POLL_INTERVAL),
+            Some(runs) if !runs.failed => return Ok(()),
+            _ => {
+                return Err(plain(format!(
+                    "the run failed: see 'skep service logs {}'",
+                    service.spec.name
+                )));
+            }
+        }
+    }
+}
+
+/// For example `last run failed, next in 5 hours`. `None` without a schedule.
+pub(in crate::cli) fn summary(service: &Service) -> Option<String> {
+    let runs = service.runs()?;
+    let state = match runs.last_success {
+        _ if runs.running => "run in progress",
+        _ if runs.failed => "last run failed",
+        Some(_) => "last run succeeded",
+        None => "no run yet",
+    };
+    let wait =
+        runs.next.as_deref().and_then(parse_micros).map(|it| (it - now_micros()) / 1_000_000);
+    Some(match wait.map(u64::try_from) {
+        None => state.to_owned(),
+        Some(Ok(seconds)) => format!("{state}, next in {}", human_duration(seconds).to_lowercase()),
+        Some(Err(_)) => format!("{state}, next is due"),
+    })
+}
+
+/// The expression and its time zone, followed by the [`summary`].
+pub(in crate::cli) fn describe(service: &Service) -> Option<String> {
+    let (summary, spec) = (summary(service)?, &service.spec);
+    let zone = if spec.time_zone.is_empty() { "UTC" } else { &spec.time_zone };
+    Some(escape::single_line(&format!("{} ({zone}): {summary}", spec.schedule)).into_owned())
+}
