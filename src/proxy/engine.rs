@@ -184,6 +184,18 @@ impl Engine {
             Traffic::Datagram(data) => udp.on_redirected(cx, tcp, tunnels, from, to, data),
             Traffic::PortUnreachable => udp.on_port_unreachable(cx, from, to),
         });
+        self.relay_queries();
+    }
+
+    /// Sends the resolver's queries for name servers that are tasks. They see the client's address.
+    fn relay_queries(&mut self) {
+        let Self { cx, tcp, udp, dns, tunnels, .. } = self;
+        let resolver = SocketAddrV4::new(cx.gateway, dns::PORT);
+        for (client, server, query) in std::mem::take(&mut dns.relayed) {
+            if let Some(target) = cx.routes.reachable(*client.ip(), server) {
+                udp.send_from_task(cx, tcp, tunnels, target, (client, resolver), &query);
+            }
+        }
     }
 
     fn dispatch_control(&mut self, key: Key) {
@@ -273,6 +285,7 @@ impl Engine {
         self.dns.on_routes_changed(cx);
         self.tunnels.reconcile(cx);
         self.tcp.reset_unverified_datagrams(cx, &mut self.tunnels);
+        self.relay_queries();
         let omitted = errors.len().saturating_sub(Applied::ERRORS_MAX);
         errors.truncate(Applied::ERRORS_MAX);
         Applied { version, errors, omitted: u32::try_from(omitted).unwrap_or(u32::MAX) }

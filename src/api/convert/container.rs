@@ -25,6 +25,7 @@ pub(crate) fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
                 target: network.network.to_string(),
                 aliases: network.aliases.clone(),
                 driver_opts: Labels::new(),
+                ipv4_address: network.address.map(|it| it.to_string()).unwrap_or_default(),
             })
             .chain(spec.container.options.network.map(|local| task_json::NetworkAttachmentConfig {
                 target: local.name().to_owned(),

@@ -66,9 +66,7 @@ pub(crate) fn summary(
         labels: labels(task, spec),
         state: status(container).to_owned(),
         status: status_text(container, details.started, now),
-        host_config: json::SummaryHostConfig {
-            network_mode: container_network::mode(task).to_owned(),
-        },
+        host_config: json::SummaryHostConfig { network_mode: container_network::mode(task) },
         network_settings: json::SummaryNetworks { networks: settings.networks },
         mounts: mount_points(details),
     }
@@ -198,7 +196,7 @@ fn host_config(task: &Task, spec: &ContainerSpec) -> json::HostConfig {
             r#type: log.map_or("json-file", |log| &log.name).to_owned(),
             config: log.map(|log| log.options.clone()).unwrap_or_default(),
         },
-        network_mode: container_network::mode(task).to_owned(),
+        network_mode: container_network::mode(task),
         port_bindings: container_network::bindings(task),
         restart_policy: json::ContainerRestartPolicy {
             name: "no".to_owned(),

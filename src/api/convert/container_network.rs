@@ -29,11 +29,12 @@ pub(super) fn exposed_ports(task: &Task, image_ports: &[String]) -> Vec<String> 
 }
 
 /// `HostConfig.NetworkMode`.
-pub(super) fn mode(task: &Task) -> &'static str {
-    match task.spec.container.options.network {
-        _ if task.spec.uses_host_network() => "host",
-        Some(local) => local.name(),
-        None => "bridge",
+pub(super) fn mode(task: &Task) -> String {
+    match (task.spec.sharing().network.joined(), task.spec.container.options.network) {
+        _ if task.spec.uses_host_network() => "host".to_owned(),
+        // A service's name also names its only container.
+        (Some(owner), _) => format!("container:{owner}"),
+        (None, local) => local.map_or("bridge", |it| it.name()).to_owned(),
     }
 }
 
@@ -75,6 +76,9 @@ fn endpoints(task: &Task, networks: &[Arc<Network>]) -> BTreeMap<String, Endpoin
         return local("none", "none".to_owned());
     }
     let mut endpoints = BTreeMap::new();
+    if task.spec.sharing().network.joined().is_some() {
+        return endpoints;
+    }
     for address in &task.addresses {
         let Some(network) = networks.iter().find(|it| it.id == address.network) else { continue };
         // Other tasks cannot reach an ingress address, and a reverse proxy may pick any address.

@@ -5,13 +5,11 @@ use crate::api::errors::ApiError;
 use crate::model::engine::container::HostConfig;
 use crate::model::engine::container_spec as json;
 use crate::model::engine::task::NetworkAttachmentConfig;
+use crate::model::service::sharing::{Share, Sharing};
 use crate::model::service::{
     Confinement, ContainerOptions, ContainerSpec, DEFAULT_APPARMOR_PROFILE, LocalNetwork,
     check_apparmor_profile,
 };
-
-/// Docker's size of `/dev/shm`.
-const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// Parses all options except the network.
 pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiError> {
@@ -41,13 +39,24 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         unconfined: unconfined.into_iter().filter_map(|(it, off)| off.then_some(it)).collect(),
         device_rules: spec.device_cgroup_rules.clone(),
         shm_bytes: parse_non_negative(spec.shm_size, "shm size")?,
-        host_pid: is_host(&spec.pid_mode, "PID")?,
-        host_ipc: is_host(&spec.ipc_mode, "IPC")?,
+        host_pid: spec.pid_mode == "host",
+        host_ipc: spec.ipc_mode == "host",
         cpu_shares: parse_non_negative(spec.cpu_shares, "CPU shares")?,
         network: None,
         apparmor_profile: apparmor_profile.to_owned(),
         keep_unhealthy: spec.keep_unhealthy,
         await_attach: spec.await_attach,
+        sharing: Sharing {
+            network: Share::parse(&spec.network_mode).ok_or_else(|| {
+                invalid(format!(
+                    "invalid network mode {:?}: use shareable or service:NAME",
+                    spec.network_mode
+                ))
+            })?,
+            pid: share(&spec.pid_mode, "PID")?,
+            ipc: share(&spec.ipc_mode, "IPC")?,
+            kill_switch: spec.kill_switch,
+        },
     })
 }
 
@@ -65,12 +74,16 @@ fn is_disabled(
     }
 }
 
-fn is_host(mode: &str, namespace: &str) -> Result<bool, ApiError> {
-    match mode {
-        "" | "private" => Ok(false),
-        "host" => Ok(true),
-        _ => Err(invalid(format!("invalid {namespace} mode {mode:?}: use host or private"))),
-    }
+fn share(mode: &str, namespace: &str) -> Result<Share, ApiError> {
+    Share::parse(if matches!(mode, "host" | "private") { "" } else { mode }).ok_or_else(|| {
+        invalid(format!(
+            "invalid {namespace} mode {mode:?}: use host or private, shareable or service:NAME"
+        ))
+    })
+}
+
+fn namespace(is_host: bool, share: &Share) -> String {
+    if is_host { "host".to_owned() } else { share.to_string() }
 }
 
 /// Removes `bridge` or `none` from a task's networks and returns it.
@@ -107,14 +120,15 @@ pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
         system_paths_unconfined: off(Confinement::SystemPaths),
         app_armor_profile: options.apparmor_profile.clone(),
     };
-    let namespace = |is_host| if is_host { "host" } else { "" }.to_owned();
     json::ContainerSpec {
         privileges: Some(privileges).filter(|it| *it != json::Privileges::default()),
         privileged: options.privileged,
         device_cgroup_rules: options.device_rules.clone(),
         shm_size: super::int(options.shm_bytes),
-        pid_mode: namespace(options.host_pid),
-        ipc_mode: namespace(options.host_ipc),
+        pid_mode: namespace(options.host_pid, &options.sharing.pid),
+        ipc_mode: namespace(options.host_ipc, &options.sharing.ipc),
+        network_mode: options.sharing.network.to_string(),
+        kill_switch: options.sharing.kill_switch,
         cpu_shares: super::int(options.cpu_shares),
         keep_unhealthy: options.keep_unhealthy,
         await_attach: options.await_attach,
@@ -124,11 +138,12 @@ pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
 
 /// A container's `HostConfig` in which only the options are set.
 pub(super) fn to_host_config(options: &ContainerOptions) -> HostConfig {
+    let ipc_mode = namespace(options.host_ipc, &options.sharing.ipc);
     HostConfig {
-        ipc_mode: if options.host_ipc { "host" } else { "private" }.to_owned(),
-        pid_mode: if options.host_pid { "host" } else { "" }.to_owned(),
+        ipc_mode: if ipc_mode.is_empty() { "private".to_owned() } else { ipc_mode },
+        pid_mode: namespace(options.host_pid, &options.sharing.pid),
         privileged: options.privileged,
-        shm_size: if options.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { options.shm_bytes },
+        shm_size: options.shm_size(),
         cpu_shares: options.cpu_shares,
         device_cgroup_rules: options.device_rules.clone(),
         ..HostConfig::default()
@@ -201,7 +216,12 @@ mod tests {
         let volume = json!([{"Target": "/t", "TmpfsOptions": {"Options": [["exec"]]}}]);
         for (request, remedy) in [
             (container(json!({"PidMode": "container:a"})), "use host or private"),
-            (container(json!({"IpcMode": "shareable"})), "use host or private"),
+            (container(json!({"IpcMode": "service:../a"})), "use host or private"),
+            (container(json!({"IpcMode": "service:a"})), "name another service"),
+            (container(json!({"NetworkMode": "host"})), "use shareable"),
+            (container(json!({"KillSwitch": true})), "the service with the tunnel"),
+            (request(json!({"NetworkMode": "service:b"}), &[], &[80]), "move its ports"),
+            (request(json!({"NetworkMode": "shareable"}), &["host"], &[]), "use host for all"),
             (container(json!({"ShmSize": -1})), "must not be negative"),
             (container(json!({"CpuShares": 1})), "from 2 to 262144"),
             (container(json!({"CpuShares": 262_145})), "from 2 to 262144"),

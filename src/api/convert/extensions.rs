@@ -3,10 +3,13 @@
 //! An update replaces the whole spec, and Docker's clients send back only the fields they know. So
 //! an extension that is absent from the request keeps its value, and an empty one is removed.
 
+use std::sync::Arc;
+
 use crate::api::version::{API_VERSION, ApiVersion};
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::extensions::{PortExtensions, ServiceExtensions};
 use crate::model::engine::service::{self as json, PortConfig};
+use crate::model::network::Network;
 use crate::model::service::ServiceSpec;
 
 /// The API version that added seccomp, AppArmor and `NoNewPrivileges` to `Privileges`.
@@ -50,6 +53,27 @@ pub(crate) fn preserve(
     if let Some(endpoint) = &mut request.endpoint_spec {
         let old = current.endpoint_spec.unwrap_or_default().ports;
         preserve_ports(&mut endpoint.ports, &sent.endpoint_spec.ports, old);
+    }
+}
+
+/// Keeps the fixed address on each network that `request` names by its ID or its name.
+pub(crate) fn preserve_addresses(
+    request: &mut json::ServiceSpec,
+    sent: &ServiceExtensions,
+    current: &ServiceSpec,
+    networks: &[Arc<Network>],
+) {
+    let attachments = request.task_template.networks.iter_mut().chain(&mut request.networks);
+    for (index, new) in attachments.enumerate().filter(|it| it.1.ipv4_address.is_empty()) {
+        let is_removed =
+            sent.task_template.networks.get(index).is_some_and(|it| it.ipv4_address.is_some());
+        let network =
+            networks.iter().find(|it| it.name == new.target || it.id.to_string() == new.target);
+        let fixed =
+            current.task.fixed_addresses().find(|it| Some(it.network) == network.map(|it| it.id));
+        if let Some(fixed) = fixed.filter(|_| !is_removed) {
+            new.ipv4_address = fixed.address.to_string();
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use crate::model::engine::Driver;
 use crate::model::engine::service as json;
 use crate::model::engine::task as task_json;
 use crate::model::name::Name;
-use crate::model::network::{GWBRIDGE, HOST, Network};
+use crate::model::network::{GWBRIDGE, HOST, Network, PREDEFINED};
 use crate::model::node::Platform;
 use crate::model::protocol::route::Source;
 use crate::model::service::{
@@ -79,6 +79,12 @@ fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<Task
     let Some(container) = spec.container_spec else {
         return Err(invalid("TaskSpec: missing runtime"));
     };
+    let mut fixed = spec.networks.iter().filter(|it| !it.ipv4_address.is_empty());
+    if fixed.any(|it| is_host(&it.target) || PREDEFINED.contains(&it.target.as_str())) {
+        return Err(invalid(
+            "a built-in network has no fixed addresses: create a network with a subnet",
+        ));
+    }
     let mut container = container_spec::parse(container)?;
     container.options.network = super::container_options::take_local_network(&mut spec.networks)?;
     let resources = resources(spec.resources.unwrap_or_default())?;
@@ -117,7 +123,7 @@ fn attachment(
     networks: &[Arc<Network>],
 ) -> Result<NetworkAttachment, ApiError> {
     if is_host(&config.target) {
-        return Ok(NetworkAttachment { network: HOST, aliases: Vec::new() });
+        return Ok(NetworkAttachment { network: HOST, aliases: Vec::new(), address: None });
     }
     let candidates = networks.iter().map(|it| Candidate::new(&it.id, &it.name, it.as_ref()));
     let network = find("network", &config.target, candidates)?;
@@ -135,7 +141,14 @@ fn attachment(
             "Service cannot be explicitly attached to the ingress network \"ingress\"",
         ));
     }
-    Ok(NetworkAttachment { network: network.id, aliases: config.aliases })
+    let address = Some(config.ipv4_address).filter(|it| !it.is_empty());
+    let address =
+        address.map(|it| it.parse().or(Err(invalid(format!("{it:?} is not an IPv4 address")))));
+    Ok(NetworkAttachment {
+        network: network.id,
+        aliases: config.aliases,
+        address: address.transpose()?,
+    })
 }
 
 fn mode(mode: &json::ServiceMode) -> Result<Mode, ApiError> {

@@ -125,6 +125,12 @@ pub(super) fn update(
                 &service.spec,
                 request.version,
             );
+            convert::extensions::preserve_addresses(
+                &mut requested_spec,
+                &sent,
+                &service.spec,
+                &view.networks,
+            );
         }
         let template = &mut requested_spec.task_template;
         warnings = service_image::resolve(api, request, &view, Some(service), template)?;

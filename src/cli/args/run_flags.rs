@@ -47,6 +47,8 @@ pub(crate) fn pretty(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
     for (name, value) in [
         ("Privileged", when(spec.privileged, "true".to_owned())),
         ("SecurityOpt", security.join(", ")),
+        ("NetworkMode", spec.network_mode.clone()),
+        ("KillSwitch", when(spec.kill_switch, "true".to_owned())),
         ("PidMode", spec.pid_mode.clone()),
         ("IpcMode", spec.ipc_mode.clone()),
         ("ShmSize", when(spec.shm_size > 0, bytes_size(spec.shm_size.unsigned_abs()))),

@@ -1,4 +1,4 @@
-//! `--network NAME` and `--network name=…,alias=…,driver-opt=k=v`.
+//! `--network NAME` and `--network name=…,alias=…,ip=…,driver-opt=k=v`.
 
 use super::csv;
 use crate::model::engine::task::NetworkAttachmentConfig;
@@ -18,6 +18,7 @@ pub(crate) fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {
         match key.as_str() {
             "name" => value.clone_into(&mut network.target),
             "alias" => network.aliases.push(value.to_owned()),
+            "ip" => value.clone_into(&mut network.ipv4_address),
             "driver-opt" => {
                 let Some((key, value)) = value.split_once('=') else {
                     return Err("invalid key value pair format in driver options".to_owned());

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::Scope;
 use super::field::Field;
+use super::{Scope, sharing};
 use crate::compose::stack::Defaults;
 use crate::model::compose_labels::{CONTAINER_NAME, EXPOSE, parse_ports};
 use crate::model::engine::Labels;
@@ -26,7 +26,11 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec
     service.choice("userns_mode", &["host"]);
     service.choice("cgroup", &["private"]);
     let (command, args) = command(service);
-    let ipc = service.choice("ipc", &["host", "private", "shareable"]).filter(|it| *it == "host");
+    let namespace = |key, choices| {
+        let is_own = sharing::target(scope, service, key).is_none();
+        let mode = is_own.then(|| service.choice(key, choices)).flatten();
+        mode.filter(|it| *it == "host").unwrap_or_default().to_owned()
+    };
     let ulimits = service.get("ulimits").map(|it| it.entries()).unwrap_or_default();
     let mut sysctls = service.text_map("sysctls");
     ContainerSpec {
@@ -58,8 +62,8 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec
         privileged: service.flag("privileged"),
         device_cgroup_rules: service.texts("device_cgroup_rules"),
         shm_size: service.bytes("shm_size").unwrap_or_default(),
-        pid_mode: service.choice("pid", &["host"]).unwrap_or_default().to_owned(),
-        ipc_mode: ipc.unwrap_or_default().to_owned(),
+        pid_mode: namespace("pid", &["host", "service:NAME"]),
+        ipc_mode: namespace("ipc", &["host", "private", "shareable", "service:NAME"]),
         cpu_shares: service.number("cpu_shares").unwrap_or_default(),
         ..ContainerSpec::default()
     }

@@ -3,6 +3,7 @@
 //! **Invariant:** no key is dropped silently. [`Field`] records which keys the translation has
 //! read, and [`unsupported`] reports all others.
 
+mod addresses;
 mod container;
 mod defaults;
 mod deploy;
@@ -11,6 +12,7 @@ mod mounts;
 mod networks;
 mod payloads;
 mod service;
+mod sharing;
 mod standby;
 mod unsupported;
 

@@ -1,7 +1,7 @@
 //! Networks, a service's names on them, and its published ports.
 
-use super::Scope;
 use super::field::Field;
+use super::{Scope, addresses, sharing};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::stack::Network;
 use crate::model::engine::network::{Ipam, IpamConfig, NetworkCreate};
@@ -59,6 +59,9 @@ pub(super) fn attachments(
     key: &str,
     links: &Links,
 ) -> Vec<NetworkAttachmentConfig> {
+    if sharing::target(scope, service, "network_mode").is_some() {
+        return Vec::new();
+    }
     let mut names = BTreeSet::from([key.to_owned()]);
     names.extend(service.text("container_name"));
     names.extend(service.text("hostname").filter(|name| Name::new(name).is_ok()));
@@ -69,7 +72,7 @@ pub(super) fn attachments(
     }
     let mut attachments = Vec::new();
     for (network, settings) in service.get("networks").map(|it| it.entries()).unwrap_or_default() {
-        let Some((_, target)) = scope.definition("networks", network) else { continue };
+        let Some((definition, target)) = scope.definition("networks", network) else { continue };
         let mut aliases = names.clone();
         aliases.extend(settings.texts("aliases"));
         if NETWORK_MODES.contains(&target.as_str()) {
@@ -77,7 +80,8 @@ pub(super) fn attachments(
         }
         let aliases = aliases.into_iter().collect();
         let driver_opts = settings.text_map("driver_opts");
-        attachments.push(NetworkAttachmentConfig { target, aliases, driver_opts });
+        let ipv4_address = addresses::parse(&settings, &definition);
+        attachments.push(NetworkAttachmentConfig { target, aliases, driver_opts, ipv4_address });
     }
     attachments
 }
@@ -86,10 +90,9 @@ fn network_mode(mode: &str) -> Result<String, String> {
     match mode {
         _ if NETWORK_MODES.contains(&mode) => Ok(mode.to_owned()),
         "default" => Ok("bridge".to_owned()),
-        _ if mode.starts_with("service:") || mode.starts_with("container:") => Err(format!(
-            "{mode:?} is not supported, because tasks cannot share a network namespace: run both \
-             programs in one image. Services on one network can connect by name, but their traffic \
-             will not pass through the other service or its VPN"
+        _ if mode.starts_with("container:") => Err(format!(
+            "{mode:?} names no service of this file: move both services into one project, and write \
+             service:NAME"
         )),
         _ => Err(format!("use host, bridge or none, or list {mode:?} under `networks`")),
     }

@@ -1,7 +1,7 @@
 //! Assembles the spec of each service, and its dependencies.
 
 use super::field::Field;
-use super::{Scope, container, defaults, deploy, mounts, networks, payloads};
+use super::{Scope, addresses, container, defaults, deploy, mounts, networks, payloads, sharing};
 use crate::base::collections::BTreeSet;
 use crate::compose::stack::{Condition, Defaults, Dependency, LABEL_IMAGE, ResolveImage, Service};
 use crate::model::engine::Driver;
@@ -38,6 +38,8 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
         }
         services.push(service);
     }
+    sharing::link(scope, &mut services);
+    addresses::reserve(&fields, &mut services);
     services
 }
 

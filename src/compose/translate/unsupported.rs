@@ -23,8 +23,8 @@ const IGNORED_KEYS: &[(&[&str], &str)] = &[
 /// Keys that change what an application does, and the remedy.
 const REJECTED_KEYS: &[(&[&str], &str)] = &[
     (
-        &["ipv4_address", "ipv6_address", "link_local_ips", "aux_addresses"],
-        "static addresses are not supported: remove the key, and reach the service by its name",
+        &["ipv6_address", "link_local_ips", "aux_addresses"],
+        "not supported: remove the key, and use ipv4_address or the service's name",
     ),
     (
         &["mac_address", "interface_name"],
@@ -46,7 +46,8 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
 ];
 
 /// The keys of the `x-skep` mappings, for suggestions.
-const EXTENSIONS: [&str; 17] = [
+const EXTENSIONS: [&str; 18] = [
+    "kill_switch",
     "schedule",
     "time_zone",
     "standby",

@@ -76,7 +76,7 @@ pub fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
     data
 }
 
-/// The volume names and host paths through which a service belongs to a group on one node.
+/// The volumes, host paths and namespaces through which a service belongs to a group on one node.
 #[must_use]
 pub(crate) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
     if spec.mode.is_global() {
@@ -87,7 +87,14 @@ pub(crate) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
     };
     let DataLabels { binds, group, .. } = DataLabels::read(&spec.labels);
     let volumes = named_mounts(&spec.task).filter(is_shared).map(|mount| mount.name.to_owned());
-    volumes.chain(binds).chain(group).collect()
+    volumes.chain(binds).chain(group).chain(spec.task.sharing().group_names(&spec.name)).collect()
+}
+
+/// Whether a task has to move with its group even if it claims no data. A job that only shares
+/// namespaces stays, because it would run twice.
+pub(crate) fn follows_group(spec: &TaskSpec, mode: Mode) -> bool {
+    (spec.sharing().is_used() && !mode.is_job())
+        || named_mounts(spec).any(|it| it.is_shared_tmpfs(mode))
 }
 
 /// Why no task may use the claimed copy on `node`, with the remedy. `nodes` are all nodes.

@@ -161,6 +161,22 @@ impl Subnet {
         u64::from(u32::from(self.base)) + u64::from(self.len())
     }
 
+    /// Checks that a task can have the address.
+    ///
+    /// # Errors
+    /// With the addresses that it can have.
+    pub fn check_host(self, address: Ipv4Addr, gateway: Ipv4Addr) -> Result<(), String> {
+        let [first, last] =
+            [1, self.len().saturating_sub(2)].map(|n| self.nth(n).unwrap_or(self.base));
+        if (first..=last).contains(&address) && address != gateway {
+            return Ok(());
+        }
+        Err(format!(
+            "the subnet {self} has no address {address} for a task: use one from {first} to {last}, \
+             other than the gateway {gateway}"
+        ))
+    }
+
     /// Whether the block holds the address.
     #[must_use]
     pub fn contains(self, address: Ipv4Addr) -> bool {

@@ -9,6 +9,7 @@ use super::image::reference::Reference;
 use super::protocol::delivery::{FileUse, clean_path};
 use super::protocol::route::{LISTENERS_MAX, Source};
 use super::protocol::tunnel;
+use super::service::sharing::Share;
 use super::service::{
     ContainerSpec, DeviceRule, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
     RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, check_tmpfs_option,
@@ -94,6 +95,7 @@ impl ServiceSpec {
     pub fn validate_request(self) -> Result<ValidSpec, SpecError> {
         self.task.container.mounts.iter().try_for_each(check_volume)?;
         check_schedule(&self)?;
+        check_sharing(&self)?;
         self.validate()
     }
 }
@@ -358,6 +360,53 @@ fn check_endpoint(spec: &ServiceSpec) -> Result<(), SpecError> {
         same.push(port);
     }
     Ok(())
+}
+
+/// Checks shared namespaces, and the replicas of a service with a fixed address.
+fn check_sharing(spec: &ServiceSpec) -> Result<(), SpecError> {
+    let (task, sharing) = (&spec.task, spec.task.sharing());
+    let is_single = matches!(spec.mode, Mode::Replicated { replicas: ..=1 });
+    let is_single_job = matches!(spec.mode, Mode::ReplicatedJob { total: ..=1, .. });
+    let container = &task.container;
+    let has_network_settings = !(task.networks.is_empty()
+        && container.options.network.is_none()
+        && spec.endpoint.ports.is_empty()
+        && container.hostname.is_empty()
+        && container.hosts.is_empty()
+        && container.dns.iter().all(|it| *it == Default::default()));
+    let rules = [
+        (
+            task.fixed_addresses().next().is_some() && !is_single && !is_single_job,
+            "a fixed address belongs to one task: use one replica, or remove the address",
+        ),
+        (
+            sharing.has_owner_role() && !is_single,
+            "other services join the namespaces of this one, so it needs the mode replicated and one replica",
+        ),
+        (
+            sharing.is_used() && spec.mode.is_global(),
+            "a global service cannot join the namespaces of another: use the mode replicated",
+        ),
+        (
+            sharing.joined().any(|it| *it == spec.name),
+            "a service cannot join its own namespaces: name another service",
+        ),
+        (
+            sharing.network.joined().is_some() && has_network_settings,
+            "the service joins the network of another: move its ports, networks, host name, extra \
+             hosts and DNS settings to that service",
+        ),
+        (
+            sharing.network == Share::Owner && (task.uses_host_network() || task.has_no_network()),
+            "the networks host and none cannot be joined: use host for all these services, or an \
+             internal network",
+        ),
+        (
+            sharing.kill_switch && sharing.network != Share::Owner,
+            "a kill switch needs a shareable network: set it on the service with the tunnel",
+        ),
+    ];
+    rules.into_iter().find(|it| it.0).map_or(Ok(()), |it| reject(it.1))
 }
 
 /// As with `docker run`, the host network excludes other networks and published ports.

@@ -173,6 +173,13 @@ impl Task {
         super::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
     }
 
+    /// Whether one of its addresses belongs to its service, and so to its successor too.
+    #[must_use]
+    pub fn borrows(&self, address: &Address) -> bool {
+        self.spec.takes_service_addresses()
+            && self.spec.attached_networks().any(|it| it == address.network)
+    }
+
     /// Whether the task survives a failing health check.
     #[must_use]
     pub(crate) fn keeps_unhealthy(&self) -> bool {

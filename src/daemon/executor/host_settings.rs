@@ -123,9 +123,7 @@ impl HostSettings {
         });
         for task in tasks.unwrap_or_default() {
             // Recovery reports and restores unreadable records.
-            if let Ok(Some(record)) = TaskRecord::read(&self.data, task)
-                && has_known_resolver(&record)
-            {
+            if let Ok(Some(record)) = TaskRecord::read(&self.data, task) {
                 self.update_files(&record.task, &record.networks);
             }
         }
@@ -143,10 +141,4 @@ impl HostSettings {
             update("hosts", host_network_hosts(task));
         }
     }
-}
-
-/// A record that was restored from the Raft log lacks the task's networks, which decide whether the
-/// task queries the service's name servers itself.
-fn has_known_resolver(TaskRecord { task, networks, .. }: &TaskRecord) -> bool {
-    task.spec.container.dns.is_none() || task.spec.networks.is_empty() || !networks.is_empty()
 }

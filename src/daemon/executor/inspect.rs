@@ -49,8 +49,8 @@ impl ContainerDetails {
         let context = task.node.map(|node| template::Context { task, node, description });
         let mut spec = template::expand_container(&task.spec.container, context.as_ref())
             .unwrap_or_else(|_| task.spec.container.clone());
-        if spec.hostname.is_empty() && task.spec.uses_host_network() {
-            spec.hostname.clone_from(&description.hostname);
+        if spec.hostname.is_empty() {
+            spec.hostname = super::task_net::default_hostname(task, &host.net, description);
         }
         let exposed_ports = config.exposed_ports.clone();
         let spec = apply_image(task.id, spec, config);

@@ -1,41 +1,64 @@
 //! Builds a task's network configuration: its addresses, `/etc/hosts` and `/etc/resolv.conf`.
 
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::base::id::TaskId;
-use crate::host::net::{TaskAddress, TaskNet, files};
+use crate::host::net::{Net, TaskAddress, TaskNet, files};
 use crate::logic::mesh;
 use crate::logic::worker::io::Prepare;
 use crate::model::network::{GWBRIDGE, Network};
+use crate::model::node::NodeDescription;
 use crate::model::service::HOST_GATEWAY;
+use crate::model::service::sharing::Share;
 use crate::model::task::{Address, Task};
 
 pub(super) const HOSTS_FILE: &str = "/etc/hosts";
 pub(super) const RESOLV_CONF_FILE: &str = "/etc/resolv.conf";
 
-fn network<'a>(prepare: &'a Prepare, address: &Address) -> Option<&'a Network> {
-    prepare.networks.iter().find(|network| network.id == address.network)
+/// The kernel's limit. A longer shared host name is truncated.
+const HOSTNAME_BYTES_MAX: u64 = 64;
+
+fn network<'a>(networks: &'a [Network], address: &Address) -> Option<&'a Network> {
+    networks.iter().find(|network| network.id == address.network)
 }
 
-/// The task's desired addresses on known networks. `None` on the `host` and `none` networks, where
-/// the task's address is unused.
-pub(crate) fn task_net(task: TaskId, prepare: &Prepare) -> Option<TaskNet> {
-    if prepare.task.spec.uses_host_network() || prepare.task.spec.has_no_network() {
+/// The task's desired addresses on known networks. `None` on the `host` and `none` networks and on
+/// that of another service, where the task's address is unused.
+pub(crate) fn task_net(task: &Task, networks: &[Network]) -> Option<TaskNet> {
+    let spec = &task.spec;
+    if spec.uses_host_network()
+        || spec.has_no_network()
+        || spec.sharing().network.joined().is_some()
+    {
         return None;
     }
-    let assigned = || prepare.task.addresses.iter();
     let address = |assigned: &Address| {
-        let attached = network(prepare, assigned)?;
+        let attached = network(networks, assigned)?;
         let (subnet, reach) = (attached.subnet, attached.connectivity());
         Some(TaskAddress { network: assigned.network, address: assigned.address, subnet, reach })
     };
-    let internal = assigned()
-        .all(|assigned| network(prepare, assigned).is_some_and(|network| network.internal));
+    let is_internal = |it| network(networks, it).is_some_and(|network| network.internal);
     Some(TaskNet {
-        task,
-        addresses: assigned().filter_map(address).collect(),
-        has_default_route: !internal,
+        task: task.id,
+        addresses: task.addresses.iter().filter_map(address).collect(),
+        has_default_route: !task.addresses.iter().all(is_internal),
     })
+}
+
+/// The host name of a task that sets none. That of a shared network is the same for all its tasks.
+pub(crate) fn default_hostname(task: &Task, net: &Net, node: &NodeDescription) -> String {
+    match &task.spec.sharing().network {
+        _ if task.spec.uses_host_network() => node.hostname.clone(),
+        Share::None => task.id.short(),
+        Share::Owner => task.service.short(),
+        Share::Member(owner) => {
+            // Containers can write to the file.
+            let file = File::open(net.shared_dir(owner).join("hostname"));
+            let text = file.and_then(|it| io::read_to_string(it.take(HOSTNAME_BYTES_MAX)));
+            text.unwrap_or_default().trim().to_owned()
+        }
+    }
 }
 
 /// Renders a task's `/etc/hosts`.
@@ -77,7 +100,7 @@ fn hostname_addresses(prepare: &Prepare) -> Vec<Ipv4Addr> {
     if prepare.task.spec.has_no_network() {
         return vec![Ipv4Addr::LOCALHOST];
     }
-    let rank = |assigned: &&Address| match network(prepare, assigned) {
+    let rank = |assigned: &&Address| match network(&prepare.networks, assigned) {
         Some(network) if network.name == GWBRIDGE => 2,
         Some(network) if network.ingress => 1,
         Some(_) | None => 0,
@@ -88,9 +111,9 @@ fn hostname_addresses(prepare: &Prepare) -> Vec<Ipv4Addr> {
 }
 
 /// Renders a task's `/etc/resolv.conf`. On a user network, the node's resolver answers for services
-/// and tasks and forwards other queries to the host's or the service's servers. Servers that only
-/// the task may query are listed directly. On the host network, the host's own servers are
-/// reachable.
+/// and tasks and forwards other queries to the host's or the service's servers. Behind a kill switch
+/// it refuses them, and the task tries those servers itself. On the host network, the host's own
+/// servers are reachable.
 pub(crate) fn resolv_conf(task: &Task, networks: &[Network], gateway: Ipv4Addr) -> String {
     let mut host = read(RESOLV_CONF_FILE);
     let (on_host, dns) = (task.spec.uses_host_network(), task.spec.container.dns.as_ref());
@@ -98,7 +121,7 @@ pub(crate) fn resolv_conf(task: &Task, networks: &[Network], gateway: Ipv4Addr) 
         // An empty text would not be mounted, and so could not be updated later.
         return if host.is_empty() { "\n".to_owned() } else { host };
     }
-    let has_forwarded_servers = !mesh::name_servers(dns, networks.iter()).is_empty();
+    let has_forwarded_servers = !mesh::name_servers(dns).is_empty();
     let dns = dns.cloned().unwrap_or_default();
     let mut resolver =
         files::DnsConfig { nameservers: dns.servers, search: dns.search, options: dns.options };
@@ -110,7 +133,14 @@ pub(crate) fn resolv_conf(task: &Task, networks: &[Network], gateway: Ipv4Addr) 
         host = std::fs::read_to_string(files::RESOLVED_FILE).unwrap_or(host);
     }
     if !on_host && !task.spec.networks.is_empty() && (inherits_servers || has_forwarded_servers) {
-        resolver.nameservers = vec![gateway.into()];
+        let direct = files::render_resolv_conf(&host, &resolver);
+        let direct = files::values(&direct, "nameserver").filter_map(|it| it.parse().ok());
+        let direct = direct.filter(|server: &Ipv4Addr| {
+            task.spec.sharing().kill_switch
+                && !server.is_loopback()
+                && !networks.iter().any(|it| it.subnet.contains(*server))
+        });
+        resolver.nameservers = [gateway].into_iter().chain(direct).map(IpAddr::V4).collect();
         if resolver.options.is_empty() {
             // With `ndots:0`, service names are tried before the search domains.
             let inherited = files::values(&host, "options").filter(|it| !it.starts_with("ndots:"));

@@ -26,6 +26,7 @@ pub mod files;
 mod firewall;
 mod forwarding;
 mod host_networks;
+mod kill_switch;
 pub(crate) mod listeners;
 mod mtu;
 mod names;
@@ -37,6 +38,7 @@ mod program;
 pub(crate) mod reachability;
 mod resolver;
 mod ruleset;
+mod shared;
 mod steps;
 mod sysctl;
 mod table;
@@ -157,6 +159,8 @@ pub struct Net {
     mtu: AtomicU32,
     /// Held while table and guard routes change.
     table: Mutex<TableState>,
+    /// Held while a task joins or leaves shared namespaces.
+    shared: Mutex<()>,
 }
 
 impl Net {
@@ -178,7 +182,8 @@ impl Net {
         }
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mtu = mtu::uplink_mtu(&mut socket).map_err(NetError::Host)?.unwrap_or(MTU_MAX).into();
-        let net = Self { config, names, nft, mtu, table: Mutex::default() };
+        let net =
+            Self { config, names, nft, mtu, table: Mutex::default(), shared: Mutex::default() };
         net.recover_forwarding()?;
         net.replace_table(&mut socket, &mut net.table.lock())?;
         Ok(net)
@@ -271,7 +276,7 @@ impl Net {
         let pinned =
             unpin(&self.netns_path(task)).map_err(|source| NetError::Netns { task, source });
         failpoint::hit(Point::NetUnpinned);
-        unlinked.and(pinned.map(|_| ()))
+        unlinked.and(pinned).and(self.leave_shared(task))
     }
 
     /// Lists the tasks that have a complete or partial network on this node.

@@ -1,4 +1,4 @@
-//! Persistent network namespaces, pinned by a bind mount on a file.
+//! Persistent namespaces, pinned by a bind mount on a file.
 //!
 //! A short-lived helper thread creates and configures each namespace, so the caller's threads never
 //! switch namespace. Creation and removal are idempotent.
@@ -18,6 +18,12 @@ use crate::host::os::failpoint::Point;
 
 /// File system type of a namespace's file (`linux/magic.h` `NSFS_MAGIC`).
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
+
+/// A kind of namespace: its flag, and its file for the calling thread.
+pub(super) type Kind = (CloneFlags, &'static str);
+
+pub(super) const NETWORK: Kind = (CloneFlags::CLONE_NEWNET, "/proc/thread-self/ns/net");
+pub(super) const IPC: Kind = (CloneFlags::CLONE_NEWIPC, "/proc/thread-self/ns/ipc");
 
 /// Maximum number of stacked mounts that `unpin` removes.
 const PIN_MOUNTS_MAX: usize = 16;
@@ -42,7 +48,7 @@ pub(crate) fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
     if let Some(file) = enter(path)? {
         return Ok(file);
     }
-    create(path)?;
+    create(path, NETWORK)?;
     open_pinned(path)?.ok_or_else(|| failed("pin the network namespace", path, Errno::ENOENT))
 }
 
@@ -84,7 +90,22 @@ fn open_pinned(path: &Path) -> Result<Option<File>, NetnsError> {
     Ok((stat.filesystem_type() == NSFS_MAGIC).then_some(file))
 }
 
-fn create(path: &Path) -> Result<(), NetnsError> {
+/// Pins a new namespace unless `path` has one. Call only from a short-lived thread.
+pub(super) fn ensure(path: &Path, kind: Kind) -> Result<(), NetnsError> {
+    open_pinned(path)?.map_or_else(|| create(path, kind), |_| Ok(()))
+}
+
+/// Pins the namespace of `source` at `path` too.
+pub(super) fn alias(source: &Path, path: &Path) -> Result<(), NetnsError> {
+    open_pinned(path)?.map_or_else(|| pin(source, path), |_| Ok(()))
+}
+
+fn create(path: &Path, (flag, file): Kind) -> Result<(), NetnsError> {
+    unshare(flag).map_err(|e| failed("create the namespace for", path, e))?;
+    pin(Path::new(file), path)
+}
+
+fn pin(source: &Path, path: &Path) -> Result<(), NetnsError> {
     OpenOptions::new()
         .create(true)
         .append(true)
@@ -92,9 +113,6 @@ fn create(path: &Path) -> Result<(), NetnsError> {
         .open(path)
         .map_err(|e| failed("create the pin", path, e))?;
     failpoint::hit(Point::NetPinFile);
-    unshare(CloneFlags::CLONE_NEWNET)
-        .map_err(|e| failed("create the network namespace for", path, e))?;
-    let thread_netns = Path::new("/proc/thread-self/ns/net");
-    mount(Some(thread_netns), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-        .map_err(|e| failed("pin the network namespace", path, e))
+    mount(Some(source), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+        .map_err(|e| failed("pin the namespace", path, e))
 }

@@ -4,8 +4,9 @@
 //! - Queries to 127.0.0.11 go to the gateway. No socket is bound, so the task can use port 53.
 //! - If the task's name server is on its own loopback, the resolver forwards queries to the task's
 //!   address. They arrive at that server from 127.0.0.1.
+//! - If its first name server is another task, TCP queries go there. The resolver relays only UDP.
 //!
-//! Both need `route_localnet`. That exposes nothing, because the host forwards no packet for a
+//! Loopback needs `route_localnet`. That exposes nothing, because the host forwards no packet for a
 //! loopback address.
 
 use std::net::Ipv4Addr;
@@ -19,10 +20,20 @@ impl Net {
     ///
     /// # Errors
     /// When the namespace cannot be entered or nft rejects the table.
-    pub(crate) fn redirect_dns(&self, task: &TaskNet, own_server: Option<Ipv4Addr>) -> Result<()> {
+    pub(crate) fn redirect_dns(&self, task: &TaskNet, servers: &[Ipv4Addr]) -> Result<()> {
         // The resolver knows a task by its last address.
         let Some(last) = task.addresses.last() else { return Ok(()) };
-        let table = render(last.address, self.names.gateway, own_server);
+        let gateway = self.names.gateway;
+        let mut table =
+            render(last.address, gateway, servers.iter().copied().find(Ipv4Addr::is_loopback));
+        let is_task = |server: &&Ipv4Addr| {
+            task.addresses.iter().any(|it| it.subnet.contains(**server) && it.address != **server)
+        };
+        if let Some(server) = servers.first().filter(is_task) {
+            table += &format!(
+                "add rule ip skep_dns output tcp dport 53 ip daddr {gateway} dnat to {server}\n"
+            );
+        }
         self.in_namespace(task.task, &|| {
             sysctl::set(&format!("ipv4/conf/{TASK_LINK}/route_localnet"), "1")
                 .map_err(NetError::Sysctl)?;

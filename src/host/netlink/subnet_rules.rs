@@ -33,6 +33,19 @@ impl Socket {
         Ok(found.iter().filter_map(parse_rule).collect())
     }
 
+    /// Removes the IPv4 and IPv6 rules that a new namespace does not have.
+    pub(crate) fn delete_custom_rules(&mut self) -> Result<()> {
+        for rule in
+            self.dump("list the routing rules", Request::new(RTM_GETRULE, &[0; HEADER_LEN]))?
+        {
+            let mut values = attributes(rule.body.get(HEADER_LEN..).unwrap_or_default());
+            if values.any(|(kind, value)| kind == RULE_PROTOCOL && value != [RTPROT_KERNEL]) {
+                self.change("remove a routing rule", Request::new(RTM_DELRULE, &rule.body), 0)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Idempotent.
     pub(crate) fn add_subnet_rule(&mut self, subnet: Subnet) -> Result<()> {
         let operation = format!("add the routing rule for {subnet}");

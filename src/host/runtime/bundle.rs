@@ -34,9 +34,6 @@ const MASKED_PATHS: [&str; 12] = [
 const READONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Docker's size of `/dev/shm`.
-const SHM_BYTES_DEFAULT: u64 = 64 << 20;
-
 /// Length of one CPU period for limits.
 const CPU_PERIOD_US: u64 = 100_000;
 
@@ -232,17 +229,19 @@ fn namespaces(parts: &BundleInputs<'_>) -> Value {
         Netns::Host => None,
     };
     let mut all = Vec::from_iter(network);
-    let options = &parts.inputs.container.options;
-    let kinds = [
-        ("pid", !options.host_pid),
-        ("ipc", !options.host_ipc),
-        ("uts", true),
-        ("mount", true),
-        ("cgroup", parts.host.cgroup_v2),
-    ];
-    all.extend(
-        kinds.iter().filter(|(_, is_private)| *is_private).map(|(kind, _)| json!({"type": kind})),
-    );
+    let (inputs, options) = (parts.inputs, &parts.inputs.container.options);
+    for (kind, is_separate, path) in [
+        ("pid", !options.host_pid, inputs.pid_namespace.as_ref()),
+        ("ipc", !options.host_ipc, inputs.ipc.as_ref().map(|it| &it.0)),
+        ("uts", true, None),
+        ("mount", true, None),
+        ("cgroup", parts.host.cgroup_v2, None),
+    ] {
+        all.extend(is_separate.then(|| match path {
+            Some(path) => json!({"type": kind, "path": path}),
+            None => json!({"type": kind}),
+        }));
+    }
     Value::Array(all)
 }
 
@@ -343,8 +342,7 @@ fn masked(parts: &BundleInputs<'_>) -> Vec<String> {
 fn mounts(parts: &BundleInputs<'_>) -> Vec<Value> {
     let options = &parts.inputs.container.options;
     let access = if options.privileged { "rw" } else { "ro" };
-    let shm_bytes = if options.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { options.shm_bytes };
-    let shm_size = format!("size={shm_bytes}");
+    let shm_size = format!("size={}", options.shm_size());
     let fixed: [(&str, &str, &[&str]); 7] = [
         ("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         ("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
@@ -365,8 +363,10 @@ fn mounts(parts: &BundleInputs<'_>) -> Vec<Value> {
     };
     let mut all: Vec<Value> = Vec::new();
     for (target, kind, flags) in fixed.into_iter().filter(|(target, ..)| !hidden(target)) {
-        all.push(if target == "/dev/shm" && options.host_ipc {
-            BindMount::bind(Path::new(target), target, false).to_oci()
+        let shm = parts.inputs.ipc.as_ref().map(|it| it.1.as_path());
+        let shm = shm.or(options.host_ipc.then_some(Path::new(target)));
+        all.push(if let Some(shm) = shm.filter(|_| target == "/dev/shm") {
+            BindMount::bind(shm, target, false).to_oci()
         } else {
             json!({"destination": target, "type": kind, "source": kind, "options": flags})
         });

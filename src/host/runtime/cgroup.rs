@@ -109,6 +109,17 @@ impl Cgroups {
         format!("{}/{id}", self.parent)
     }
 
+    /// A container's cgroup of version 2, relative to the mount point of all cgroups, and its depth.
+    pub(crate) fn unified_path(&self, id: &str) -> Option<(String, usize)> {
+        let path = self.path(id);
+        let depth = path.matches('/').count();
+        match self.version {
+            CgroupVersion::V1 => None,
+            CgroupVersion::Hybrid => Some((format!("unified{path}"), depth)),
+            CgroupVersion::V2 => Some((path[1..].to_owned(), depth)),
+        }
+    }
+
     /// The file that counts OOM kills.
     #[must_use]
     pub(crate) fn oom_file(&self, id: &str) -> Option<PathBuf> {

@@ -29,6 +29,17 @@ impl Runtime {
         let dir = self.paths(task).exec;
         ignore_not_found(update(&dir.join(name), &dir.join("bundle/config.json"), text.as_bytes()))
     }
+
+    /// Resets the files of a shared network, in `dir`, to those that were generated for its owner.
+    pub(crate) fn share_etc_files(&self, owner: TaskId, dir: &Path) -> io::Result<()> {
+        ["hosts", "hostname", "resolv.conf"].into_iter().try_for_each(|name| {
+            let text = fs::read(self.paths(owner).exec.join(name))?;
+            let file =
+                OpenOptions::new().write(true).custom_flags(O_NONBLOCK).open(dir.join(name))?;
+            file.write_all_at(&text, 0)?;
+            file.set_len(text.len() as u64)
+        })
+    }
 }
 
 fn update(path: &Path, bundle: &Path, text: &[u8]) -> io::Result<()> {

@@ -52,6 +52,12 @@ pub struct ContainerInputs {
     pub log: Option<LogDriver>,
     pub image: ImageView,
     pub netns: Netns,
+    /// Another container's PID namespace.
+    pub pid_namespace: Option<PathBuf>,
+    /// A shared IPC namespace, and the directory for `/dev/shm`.
+    pub ipc: Option<(PathBuf, PathBuf)>,
+    /// The directory with the `hosts`, `hostname` and `resolv.conf` of a shared network.
+    pub shared_etc: Option<PathBuf>,
     /// The text of its `/etc/hosts`; the image's own file when empty.
     pub etc_hosts: String,
     /// The text of its `/etc/resolv.conf`; the image's own file when empty.

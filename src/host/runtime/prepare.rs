@@ -186,7 +186,7 @@ impl Runtime {
             pair("lease-grace-us", grace.0.to_string().into());
         }
         if let Some(cgroup) = self.cgroups.process_cgroup_dir(id)
-            && inputs.container.options.host_pid
+            && (inputs.container.options.host_pid || inputs.pid_namespace.is_some())
         {
             pair("kill-cgroup", cgroup.into());
         }
@@ -310,7 +310,11 @@ fn write_etc_files(
             continue;
         }
         let (path, target) = (paths.exec.join(name), format!("/etc/{name}"));
-        std::fs::write(&path, text).context("write", &path)?;
+        std::fs::write(&path, &text).context("write", &path)?;
+        let path = inputs.shared_etc.as_ref().map_or(path, |dir| dir.join(name));
+        if !path.exists() {
+            std::fs::write(&path, text).context("write", &path)?;
+        }
         if !mounts.iter().any(|mount| mount.target == target) {
             mounts.push(BindMount::bind(&path, &target, spec.read_only));
         }

@@ -37,7 +37,7 @@ fn entry(source: &str) -> Result<String, RuntimeError> {
 
 impl Runtime {
     /// Replaces the container if it has not started and one of its bind sources is another file now.
-    pub(super) fn refresh_binds(&self, task: TaskId) -> Result<(), RuntimeError> {
+    pub(crate) fn refresh_binds(&self, task: TaskId) -> Result<(), RuntimeError> {
         let paths = self.paths(task);
         let path = paths.bind_sources();
         let recorded = ignore_not_found(std::fs::read_to_string(&path)).context("read", &path)?;

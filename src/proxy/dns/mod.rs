@@ -47,6 +47,8 @@ pub(super) struct Dns {
     rotation: usize,
     /// Queries from unknown source addresses, newest first.
     deferred: VecDeque<(Client, Ipv4Addr, Vec<u8>)>,
+    /// Queries for a server in the cluster: client, server and packet. The engine passes them on.
+    pub(super) relayed: Vec<(SocketAddrV4, SocketAddrV4, Vec<u8>)>,
     cache: Cache,
     servers: Servers,
     upstream: Slab<UpstreamQuery>,
@@ -83,6 +85,7 @@ impl Dns {
             names: Names::default(),
             rotation: 0,
             deferred: VecDeque::new(),
+            relayed: Vec::new(),
             cache: Cache::default(),
             servers: Servers::new(resolv_conf),
             upstream: Slab::default(),
@@ -147,7 +150,12 @@ impl Dns {
             Parsed::Query(query) => query,
         };
         match self.names.resolve(&cx.routes, task, &query.name, query.kind) {
-            None => self.forward(cx, client, task, &query, packet),
+            None => match (client, names::cluster_server(&cx.routes, task)) {
+                (Client::Udp { from, .. }, Some(server)) => {
+                    self.relayed.push((from, server, packet.to_vec()))
+                }
+                _ => self.forward(cx, client, task, &query, packet),
+            },
             Some(mut answer) => {
                 if let Answer::Addresses(addresses) = &mut answer
                     && !addresses.is_empty()

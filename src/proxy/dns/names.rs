@@ -1,6 +1,6 @@
 //! Resolves cluster names from the routing table. A task sees only the names on its own networks.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::message::{A, ANY, Answer, PTR, parse_reverse_name};
 use crate::base::collections::BTreeMap;
@@ -72,6 +72,18 @@ pub(super) fn custom_servers(routes: &Routes, client: Ipv4Addr) -> Vec<Ipv4Addr>
     let name = format!("{DNS_SERVERS_PREFIX}{client}");
     let mut networks = routes.local_tasks().networks(client).iter();
     networks.find_map(|id| find(routes, *id, &name)).unwrap_or_default().to_vec()
+}
+
+/// The first of the client's servers that runs, if it is in the cluster and no other kind precedes it.
+pub(super) fn cluster_server(routes: &Routes, client: Ipv4Addr) -> Option<SocketAddrV4> {
+    let servers =
+        custom_servers(routes, client).into_iter().map(|it| SocketAddrV4::new(it, super::PORT));
+    let mut leading =
+        servers.take_while(|it| *it.ip() != client && routes.reachable(client, *it).is_some());
+    leading.find(|server| {
+        let service = routes.table().overlay(&OverlayKey::Service(*server.ip()));
+        !matches!(service, Some(OverlayRoute::Service { backends, .. }) if backends.is_empty())
+    })
 }
 
 /// The addresses of `name` on `network`.

@@ -35,6 +35,19 @@ impl Udp {
         if let Some(key) = self.reply_session(cx, Endpoints { client: to, task: from }) {
             return self.send_to_client(cx, key, datagram);
         }
+        self.send_from_task(cx, tcp, tunnels, target, (from, to), datagram);
+    }
+
+    /// Sends a local task's datagram to `target`. The replies come from the address of `to`.
+    pub(crate) fn send_from_task(
+        &mut self,
+        cx: &mut Context,
+        tcp: &mut Tcp,
+        tunnels: &mut Tunnels,
+        target: Target,
+        (from, to): (SocketAddrV4, SocketAddrV4),
+        datagram: &[u8],
+    ) {
         let session = self.session_for(cx, tcp, tunnels, target, origin(from, to));
         if !session.is_some_and(|key| self.send_to_task(cx, key, datagram)) {
             cx.injector.reject_udp(from, to);

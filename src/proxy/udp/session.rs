@@ -1,6 +1,6 @@
 //! The state of a UDP session: one client, and the task that serves it.
 
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 
 use super::listener::Origin;
@@ -109,9 +109,9 @@ impl Session {
 
     /// The client's address and the address that it sent to, if the client is a local task.
     pub(super) const fn redirected_endpoints(&self) -> Option<(SocketAddrV4, SocketAddrV4)> {
-        match (&self.transport, self.origin.client, self.target) {
+        match (&self.transport, self.origin.client, self.origin.local, self.target) {
             (Transport::Incoming { .. }, ..) => None,
-            (_, SocketAddr::V4(client), Target::Address { address, port, .. }) => {
+            (_, SocketAddr::V4(client), IpAddr::V4(address), Target::Address { port, .. }) => {
                 Some((client, SocketAddrV4::new(address, port)))
             }
             _ => None,

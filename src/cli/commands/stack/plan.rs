@@ -88,7 +88,9 @@ impl Plan {
         order::check_ports(&mut services, &retained, &mut diagnostics);
         super::standbys::check(&services, &cluster, &mut diagnostics);
         let services = order::sort(services, &mut diagnostics);
-        notes.extend(services.iter().filter_map(digest_note));
+        notes.extend(
+            services.iter().flat_map(|it| [digest_note(it), kill_switch_note(it)]).flatten(),
+        );
         notes.extend(orphans.iter().filter(|_| !options.prune).map(keeping_note));
         if is_compose {
             use_compose_flags(&mut diagnostics, &mut notes);
@@ -235,6 +237,20 @@ fn replace(
         service.desired.origin.error(diagnostics, message);
     }
     Some(Removal::of_service(&old))
+}
+
+fn kill_switch_note(service: &ServicePlan) -> Option<String> {
+    let is_set =
+        |spec: &ServiceSpec| spec.task_template.container_spec.iter().any(|it| it.kill_switch);
+    (is_set(&service.desired.spec) && !service.current.iter().any(|it| is_set(&it.spec))).then(
+        || {
+            format!(
+                "The services in the network of {} reach the LAN and the internet only through its \
+             tunnel: see kill_switch in 'skep help sidecars'",
+                service.name()
+            )
+        },
+    )
 }
 
 fn keeping_note(orphan: &Service) -> String {

@@ -10,6 +10,7 @@
 //! but does not use it, because holding no address means that a task is gone from its node. An
 //! exited task keeps its addresses until its worker reports that it has been cleaned up.
 
+pub(crate) mod fixed;
 pub mod subnets;
 
 use std::sync::Arc;
@@ -220,11 +221,12 @@ pub fn vips(
     picker: &mut AddressPicker,
     service: &Service,
 ) -> Result<Vec<Address>, AddressError> {
-    let network_ids: Vec<NetworkId> = match service.spec.endpoint.mode {
-        EndpointMode::Vip => service.spec.task.attached_networks().collect(),
-        EndpointMode::Dnsrr => Vec::new(),
-    };
-    allocate_per_network(store, picker, &network_ids, &service.vips)
+    let task = &service.spec.task;
+    let has_vips =
+        service.spec.endpoint.mode == EndpointMode::Vip || task.takes_service_addresses();
+    let network_ids: Vec<NetworkId> = task.attached_networks().filter(|_| has_vips).collect();
+    let existing: Vec<_> = task.fixed_addresses().chain(service.vips.iter().copied()).collect();
+    allocate_per_network(store, picker, &network_ids, &existing)
 }
 
 /// Allocates one address per network, reusing the one in `had` if there is one.
@@ -258,6 +260,8 @@ pub struct AddressPicker {
     /// Where each network's search resumes, so that a batch neither picks an address twice nor
     /// rescans.
     next: BTreeMap<NetworkId, u32>,
+    /// Addresses that are free, but meant for other services.
+    pub(crate) reserved: Vec<std::net::Ipv4Addr>,
 }
 
 impl AddressPicker {
@@ -271,7 +275,8 @@ impl AddressPicker {
         let mut leased = store.leases_from(network.id, network.subnet.nth(first)?).peekable();
         for n in first..=last {
             let address = network.subnet.nth(n)?;
-            if leased.next_if_eq(&address).is_none() && address != network.gateway {
+            let holders = std::iter::from_fn(|| leased.next_if(|it| it.0 == address)).count();
+            if holders == 0 && address != network.gateway && !self.reserved.contains(&address) {
                 self.next.insert(network.id, n + 1);
                 return Some(Address { network: network.id, address });
             }

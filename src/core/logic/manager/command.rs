@@ -163,12 +163,12 @@ impl Manager {
             meta: Meta::default(),
             job: job_status(&self.leader.planned, None, &spec, false, request.now.wall)
                 .map_err(CommandError::Precondition)?,
+            vips: spec.task.fixed_addresses().collect(),
             spec,
             previous_spec: None,
             spec_version: self.raft.last_index() + 1,
             ports,
             update_status: None,
-            vips: Vec::new(),
         };
         let absent = Precondition::Absent(ObjectId::Service(id));
         let put = Change::Put(Object::Service(Box::new(service)));
@@ -214,6 +214,7 @@ impl Manager {
         if is_new_job_run || spec.differs_for_tasks(&service.spec) || ports != service.ports {
             service.spec_version = self.raft.last_index() + 1;
         }
+        service.vips = allocator::fixed::vips_after_update(old, &spec);
         // An update that keeps the definition also keeps the rollback target.
         let replaced = std::mem::replace(&mut service.spec, spec);
         if !replaced.has_same_definition(&service.spec) || service.previous_spec.is_none() {

@@ -266,6 +266,7 @@ fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshReco
             network.connectivity() != Connectivity::ExternalOnly
                 && state >= TaskState::Assigned
                 && !state.is_terminal()
+                && (task.desired > TaskState::Ready || !task.borrows(address))
         }
     };
     // A replacement that waits for its turn must not take the hostname from its predecessor.

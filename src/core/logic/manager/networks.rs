@@ -122,9 +122,17 @@ impl Manager {
         self.remove(request, ObjectId::Network(id), version)
     }
 
-    /// Checks that a service's networks exist.
+    /// Checks that a service's networks exist, and that its fixed addresses are free.
     pub(super) fn check_networks(&self, spec: &ServiceSpec) -> Result<(), CommandError> {
-        allocator::check_networks(&self.leader.planned, spec).map_err(|error| match error {
+        let store = &self.leader.planned;
+        allocator::fixed::check(
+            spec,
+            &mut store.networks(),
+            &mut store.services(),
+            &mut store.tasks(),
+        )
+        .map_err(CommandError::Invalid)?;
+        allocator::check_networks(store, spec).map_err(|error| match error {
             AddressError::NoNetwork(_) => CommandError::NotFound(error.to_string()),
             AddressError::NoIngress | AddressError::Exhausted(_) => {
                 CommandError::Precondition(error.to_string())

@@ -3,6 +3,7 @@
 
 use super::io::{CommandError, View};
 use crate::base::id::NodeId;
+use crate::logic::allocator::fixed;
 use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::template;
 use crate::model::encoding::schema;
@@ -19,6 +20,13 @@ pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandEr
         })?;
     }
     let constraints = check_expressions(spec)?;
+    fixed::check(
+        spec,
+        &mut view.networks.iter(),
+        &mut view.services.iter(),
+        &mut view.tasks.iter(),
+    )
+    .map_err(CommandError::Invalid)?;
     let needed = schema::required_level(spec).max(spec.task.container.implicit_level());
     if let Some(cluster) = view.cluster.as_ref().filter(|it| it.feature_level < needed) {
         return Err(CommandError::Precondition(format!(

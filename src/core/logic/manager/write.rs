@@ -14,7 +14,7 @@ use crate::logic::codec::{self, CodecError};
 use crate::logic::orchestrator;
 use crate::logic::raft::io::ProposeError;
 use crate::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store, Stored};
-use crate::logic::volumes::named_mounts;
+use crate::logic::volumes::follows_group;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::schema;
 use crate::model::encoding::wire::{SNAPSHOT_BYTES_MAX, WireError};
@@ -150,9 +150,9 @@ impl Manager {
                 leader.dirty.extend(&leader.waiting);
             }
             Effect::Put(Stored::Task(task)) => {
-                // The services that share a tmpfs with the task follow it.
-                if task.is_active() && task.status.state == TaskState::Assigned {
-                    leader.dirty.extend(tmpfs_users(&leader.planned, task));
+                let is_placed = task.is_active() && task.status.state == TaskState::Assigned;
+                if is_placed || task.spec.sharing().is_used() {
+                    leader.dirty.extend(followers(&leader.planned, task));
                 }
                 if task.status.state.is_terminal() || task.addresses.is_empty() {
                     leader.dirty.extend(&leader.waiting);
@@ -211,15 +211,15 @@ impl Manager {
     }
 }
 
-/// The services that mount a tmpfs volume, if the task does so too.
-fn tmpfs_users(store: &Store, task: &Task) -> Vec<ServiceId> {
-    let has_tmpfs = |service: &&Arc<Service>| {
-        named_mounts(&service.spec.task).any(|mount| mount.is_shared_tmpfs(service.spec.mode))
+/// The services that may have to follow the task, because both share a tmpfs or namespaces.
+fn followers(store: &Store, task: &Task) -> Vec<ServiceId> {
+    let follows = |it: &&Arc<Service>| {
+        it.spec.task.sharing().is_used() || follows_group(&it.spec.task, it.spec.mode)
     };
-    if store.service(task.service).filter(has_tmpfs).is_none() {
+    if store.service(task.service).filter(follows).is_none() {
         return Vec::new();
     }
-    store.services().filter(has_tmpfs).map(|service| service.id).collect()
+    store.services().filter(follows).map(|service| service.id).collect()
 }
 
 /// Swarm's error for a removal that would lose quorum.

@@ -324,7 +324,8 @@ impl TableBuilder {
                 names.add_container(&container, service, task.slot, local_node);
                 let hostname = &local.hostname;
                 service.add_hostnames(&mut hostnames, &location, hostname, task.slot, *serving);
-                if !local.has_external_access {
+                // The resolver must not forward a query around a tunnel either.
+                if !local.has_external_access || task.spec.sharing().kill_switch {
                     names.add(*network, ISOLATED_TASKS_NAME, &[*address]);
                 }
                 if !servers.is_empty() {
@@ -363,7 +364,7 @@ impl TableBuilder {
         }
         for (&(network, _), service) in &services {
             names.add_service(network, service, &hostnames);
-            if let Some(address) = service.vip {
+            if let Some(address) = service.vip.filter(|it| !service.task_addresses.contains(it)) {
                 let mut backends = service.backends.clone();
                 backends.truncate(BACKENDS_MAX);
                 self.add_route(OverlayRoute::Service { address, network, backends });
@@ -387,6 +388,11 @@ impl TableBuilder {
 
     fn add_task(&mut self, location: &TaskAddress, serving: bool, service: &mut Service) {
         let TaskAddress { network, address, task, node } = *location;
+        // Tasks that borrow an address overlap after a partition. The first one that serves has it.
+        let is_taken = service.vip == Some(address) && service.task_addresses.contains(&address);
+        if is_taken && !(serving && service.backends.is_empty()) {
+            return;
+        }
         self.add_route(OverlayRoute::Task { address, network, task, node });
         service.task_addresses.insert(address);
         if serving {

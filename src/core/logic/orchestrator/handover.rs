@@ -105,12 +105,13 @@ fn has_local_data(spec: &TaskSpec) -> bool {
     })
 }
 
-/// Whether the task may hold something that only one task can have: a lease, a port of its node, a
+/// Whether the task may hold something that only one task can have: a lease, an address, a port, a
 /// device or a generic resource.
 fn has_exclusive_resource(task: &Task) -> bool {
     let (spec, container) = (&task.spec, &task.spec.container);
     task.stops_on_disconnect()
         || spec.uses_host_network()
+        || spec.excludes_overlap()
         || task.ports.iter().any(|port| port.mode == PublishMode::Host)
         || !container.devices.is_empty()
         || !container.options.device_rules.is_empty()

@@ -26,6 +26,7 @@ pub(super) fn place_tasks(tx: &mut Transaction<'_>) -> bool {
     let is_waiting = |task: &Task| !task.is_assigned() && task.should_run();
     let mut waiting: Vec<_> = all.filter(|(_, id)| tx.task(*id).is_some_and(is_waiting)).collect();
     waiting.sort_by_key(|(_, id)| tx.task(*id).map(creation_order));
+    tx.picker.reserved = allocator::fixed::reserved(&tx.service().spec);
     if let Err(err) = allocate_vips(tx) {
         for (_, id) in waiting {
             mark_waiting(tx, id, TaskState::New, "created", err.clone());
@@ -127,6 +128,7 @@ fn allocate_vips(tx: &mut Transaction<'_>) -> Result<(), String> {
 /// False if the task has to wait.
 fn place(tx: &mut Transaction<'_>, id: TaskId, slot: &SlotHints) -> bool {
     let Some(mut task) = tx.task(id).cloned() else { return true };
+    allocator::fixed::lend(tx.service(), &mut task);
     if let Err(error) = allocator::addresses(tx.store, &mut tx.picker, &mut task) {
         mark_waiting(tx, id, TaskState::New, "created", error.to_string());
         return false;

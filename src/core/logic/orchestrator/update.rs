@@ -160,6 +160,7 @@ pub(super) fn starts_first(tx: &Transaction<'_>) -> bool {
     let spec = &tx.service().spec;
     current_config(tx).order == UpdateOrder::StartFirst
         && exclusive_volume(&spec.task, spec.mode).is_none()
+        && !spec.task.excludes_overlap()
         && !super::volumes::has_image_volumes(tx)
 }
 

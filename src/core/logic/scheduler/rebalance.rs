@@ -103,7 +103,7 @@ fn is_movable(service: &Service) -> bool {
     };
     // A move runs two tasks of a slot at once, which some tasks must never do.
     let task = &service.spec.task;
-    let exclusive = task.on_disconnect == OnDisconnect::Stop;
+    let exclusive = task.on_disconnect == OnDisconnect::Stop || task.excludes_overlap();
     has_multiple_replicas && !updating && !exclusive && !writes_local_storage(task)
 }
 

@@ -247,16 +247,13 @@ impl Store {
     }
 
     fn add_leases(&mut self, addresses: &[Address], holder: Lease) {
-        let keys = addresses.iter().map(|address| ((address.network, address.address), holder));
+        let keys = addresses.iter().map(|address| (address.network, address.address, holder));
         self.indexes.leases.extend(keys);
     }
 
     fn release_leases(&mut self, addresses: &[Address], holder: Lease) {
         for address in addresses {
-            let key = (address.network, address.address);
-            if self.indexes.leases.get(&key) == Some(&holder) {
-                self.indexes.leases.remove(&key);
-            }
+            self.indexes.leases.remove(&(address.network, address.address, holder));
         }
     }
 

@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crate::base::collections::BTreeMap;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::model::standby::{self, Standby};
 
 pub use self::apply::{Applied, ApplyResult, Effect};
@@ -82,16 +82,17 @@ struct Indexes {
     tasks_by_node: Index<NodeId, TaskId>,
     tasks_by_slot: Index<Slot, TaskId>,
     /// An address can have two holders only between two changes of one entry.
-    leases: BTreeMap<(NetworkId, Ipv4Addr), Lease>,
+    /// A service and its tasks may hold the same address ([`Task::borrows`]).
+    leases: BTreeSet<(NetworkId, Ipv4Addr, Lease)>,
 }
 
 /// The holder of an IP address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lease {
-    /// A task, until its worker reports that it is cleaned up.
-    Task(TaskId),
     /// A service, as its virtual IP.
     Service(ServiceId),
+    /// A task, until its worker reports that it is cleaned up.
+    Task(TaskId),
 }
 
 /// A task's position in its service: the slot number, or 0 and the node for a global service.
@@ -302,10 +303,10 @@ impl Store {
         all
     }
 
-    /// The holder of an address.
+    /// The holder of an address. A service takes precedence over the tasks that borrow it.
     #[must_use]
     pub fn lease(&self, network: NetworkId, address: Ipv4Addr) -> Option<Lease> {
-        self.indexes.leases.get(&(network, address)).copied()
+        self.leases_from(network, address).next().filter(|it| it.0 == address).map(|it| it.1)
     }
 
     /// The network's leased addresses from `first` upwards, in order.
@@ -313,9 +314,10 @@ impl Store {
         &self,
         network: NetworkId,
         first: Ipv4Addr,
-    ) -> impl Iterator<Item = Ipv4Addr> {
-        let range = (network, first)..=(network, Ipv4Addr::BROADCAST);
-        self.indexes.leases.range(range).map(|((_, address), _)| *address)
+    ) -> impl Iterator<Item = (Ipv4Addr, Lease)> {
+        let leases =
+            self.indexes.leases.range((network, first, Lease::Service(ServiceId::new(0)))..);
+        leases.take_while(move |it| it.0 == network).map(|it| (it.1, it.2))
     }
 
     /// The cached result of a request, if it is among the last [`RESULT_CACHE_MAX`].

@@ -7,6 +7,7 @@ use super::Worker;
 use super::files::FileCache;
 use super::io::{Action, Config, Outcome, Output, PersistedTask, Prepare};
 use super::next_step::{Step, next_step};
+use super::owners::Owners;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use super::writers::StoppingWriters;
 use crate::base::collections::{BTreeMap, BTreeSet};
@@ -25,7 +26,7 @@ impl Worker {
     pub(super) fn issue_actions(&mut self, now: Now, out: &mut Vec<Output>) -> bool {
         let (mut removed, mut needs_another_pass) = (Vec::new(), false);
         let applied = self.routes.applied();
-        let mut owners = address_holders(&self.tasks);
+        let (mut holders, owners) = (address_holders(&self.tasks), Owners::of(&self.tasks));
         let pinned = PinnedAddresses::of(&self.tasks);
         let stopping_writers = StoppingWriters::of(&self.tasks);
         for (id, state) in &mut self.tasks {
@@ -42,13 +43,16 @@ impl Worker {
                 Step::Act(ActionKind::Prepare | ActionKind::Start)
                     if state.desired() == Desired::Running
                         && stopping_writers.blocks(&state.task) => {}
+                Step::Act(ActionKind::Prepare | ActionKind::Start)
+                    if owners.hold_member(state, now) => {}
+                Step::Act(ActionKind::Start) if owners.block_start(&state.task) => {}
                 Step::Act(ActionKind::Prepare) if self.files.is_missing_files_for(&state.task) => {
                     if !self.session.is_open() {
                         self.files.report_missing_file(state, now, out);
                     }
                 }
                 // The previous holder of the address is being removed, which triggers another pass.
-                Step::Act(ActionKind::Prepare) if !claim_addresses(&mut owners, *id, state) => {}
+                Step::Act(ActionKind::Prepare) if !claim_addresses(&mut holders, *id, state) => {}
                 Step::Wait(address) => state.wake = Some(address),
                 // Reporting the removal would release the addresses.
                 Step::Done if !state.unassigned && pinned.blocks_release(state) => {}
@@ -57,7 +61,7 @@ impl Worker {
                     let action = match kind {
                         ActionKind::Prepare => {
                             let (config, files) = (&self.config, &self.files);
-                            prepare(state, now, config, &self.networks, files, self.fence)
+                            prepare(state, now, config, &self.networks, files, self.fence, &owners)
                         }
                         ActionKind::Start => {
                             let deadline = self.session.lease_expiry(state);
@@ -83,6 +87,12 @@ impl Worker {
                 }
             }
         }
+        self.forget(removed);
+        needs_another_pass
+    }
+
+    /// Drops the tasks of which nothing is left on the host.
+    fn forget(&mut self, removed: Vec<TaskId>) {
         for id in removed {
             // Do not report tasks that the managers have not assigned to this node. They may be
             // about to assign the task here again, and would treat it as removed.
@@ -93,7 +103,6 @@ impl Worker {
                 self.report.removed.push(id);
             }
         }
-        needs_another_pass
     }
 
     /// Handles the outcome of an action.
@@ -215,10 +224,12 @@ fn claim_addresses(
     id: TaskId,
     state: &TaskMachine,
 ) -> bool {
-    let free =
-        addresses(state).all(|address| owners.get(&address).is_none_or(|holder| *holder == id));
+    // A borrowed address changes hands only at the start.
+    let own = state.task.addresses.iter().filter(|it| !state.task.borrows(it));
+    let own = own.map(|it| (it.network, it.address));
+    let free = own.clone().all(|address| owners.get(&address).is_none_or(|holder| *holder == id));
     if free {
-        owners.extend(addresses(state).map(|address| (address, id)));
+        owners.extend(own.map(|address| (address, id)));
     }
     free
 }
@@ -277,6 +288,7 @@ fn prepare(
     networks: &BTreeMap<NetworkId, Arc<Network>>,
     task_files: &FileCache,
     fence: Fence,
+    owners: &Owners,
 ) -> Option<Action> {
     let task = Arc::clone(&state.task);
     let context =
@@ -306,6 +318,7 @@ fn prepare(
         networks,
         task: task.as_ref().clone(),
         credentials: task_files.credentials(&container.image),
+        pid_owner: owners.pid_owner(&task),
         container,
         files,
         fence,

@@ -256,6 +256,8 @@ pub struct PersistedTask {
 /// Everything needed to create a container.
 #[derive(Clone, Debug)]
 pub struct Prepare {
+    /// The process whose PID namespace the container joins.
+    pub pid_owner: Option<u32>,
     pub task: Task,
     /// The container spec with templates expanded.
     pub container: ContainerSpec,

@@ -45,6 +45,7 @@ mod files;
 mod health;
 pub mod io;
 mod next_step;
+mod owners;
 pub mod queue;
 mod restarts;
 mod routes;

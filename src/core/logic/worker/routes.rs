@@ -285,8 +285,6 @@ fn local_task(
         networks.get(&attachment.network).is_some_and(|network| network.internal)
     };
     let dns = state.task.spec.container.dns.as_ref();
-    let attachment =
-        state.task.addresses.iter().filter_map(|attachment| networks.get(&attachment.network));
     let context =
         Context { task: &state.task, node: config.node, description: &config.description };
     LocalTask {
@@ -294,7 +292,7 @@ fn local_task(
         task: Arc::clone(&state.task),
         advertised_id,
         has_external_access: !state.task.addresses.iter().all(is_internal),
-        servers: mesh::name_servers(dns, attachment.map(Arc::as_ref)),
+        servers: mesh::name_servers(dns),
         ports: if holds_ports(state) { ports(state).collect() } else { Vec::new() },
         attached: state.task.addresses.iter().filter_map(attached_network).collect(),
         serving: state.in_rotation(),

@@ -88,6 +88,11 @@ extended! {
             keep_unhealthy: bool,
             /// The program starts only once `compose run` has attached to it.
             await_attach: bool,
+            /// `shareable`, or `service:NAME` to join such a network. `PidMode` and `IpcMode` also
+            /// take these values.
+            network_mode: String,
+            /// Those that join its network cannot bypass its tunnel.
+            kill_switch: bool,
         }
         nested { privileges: PrivilegesExtensions }
     }

@@ -21,7 +21,16 @@ engine! {
 
     /// The extensions in a `TaskSpec`.
     TaskExtensions {
-        omit { container_spec: ContainerExtensions, on_disconnect: Option<String> }
+        omit {
+            container_spec: ContainerExtensions,
+            on_disconnect: Option<String>,
+            networks: Vec<AttachmentExtensions>,
+        }
+    }
+
+    /// The extensions in a `NetworkAttachmentConfig`.
+    AttachmentExtensions {
+        omit { ipv4_address: Option<String> = "IPv4Address" }
     }
 
     /// The extensions in an `EndpointSpec`.

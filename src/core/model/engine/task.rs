@@ -99,7 +99,13 @@ engine! {
 
     /// A requested network attachment.
     NetworkAttachmentConfig {
-        omit { target: String, aliases: Vec<String>, driver_opts: Labels }
+        omit {
+            target: String,
+            aliases: Vec<String>,
+            driver_opts: Labels,
+            /// skep's extension: the fixed address of the service's only task.
+            ipv4_address: String = "IPv4Address",
+        }
     }
 
     /// A task's resource limits and reservations.

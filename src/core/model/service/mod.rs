@@ -2,7 +2,7 @@
 //!
 //! The shapes follow the Engine API's `ServiceSpec`; units are in the names or the types.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,7 @@ use crate::base::time::{Span, Wall};
 mod options;
 mod port;
 mod schedule;
+pub mod sharing;
 mod update;
 
 pub use self::options::{Confinement, ContainerOptions, LocalNetwork};
@@ -31,6 +32,10 @@ pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, Up
 
 /// Stands for the address of the task's own node in a line of its `/etc/hosts`.
 pub const HOST_GATEWAY: &str = "host-gateway";
+
+/// The service label with the fixed addresses of its stack, separated by commas. The service gets
+/// none of them by chance, even if it is created before their owners.
+pub const LABEL_RESERVED_ADDRESSES: &str = "skep.reserved-addresses";
 
 /// Key and value pairs in key order.
 pub type Labels = BTreeMap<String, String>;
@@ -155,6 +160,13 @@ impl TaskSpec {
     #[must_use]
     pub fn has_no_network(&self) -> bool {
         self.container.options.network == Some(LocalNetwork::None)
+    }
+
+    /// The addresses that the user has chosen.
+    pub fn fixed_addresses(&self) -> impl Iterator<Item = Address> {
+        self.networks
+            .iter()
+            .filter_map(|it| Some(Address { network: it.network, address: it.address? }))
     }
 
     /// The cluster's networks that it is attached to.
@@ -491,6 +503,9 @@ pub struct NetworkAttachment {
     pub network: NetworkId,
     /// DNS aliases of the service on this network.
     pub aliases: Vec<String>,
+    /// The fixed address of the service's only task.
+    #[serde(with = "Since::<10>")]
+    pub address: Option<Ipv4Addr>,
 }
 
 /// How a service is reached.

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use super::sharing::Sharing;
 use crate::base::collections::BTreeSet;
 use crate::model::encoding::schema::Since;
 
@@ -44,6 +45,8 @@ pub struct ContainerOptions {
     /// The program starts only once a client has attached to it (`shim::attach`).
     #[serde(with = "Since::<8>")]
     pub await_attach: bool,
+    #[serde(with = "Since::<10>")]
+    pub sharing: Sharing,
 }
 
 impl ContainerOptions {
@@ -55,6 +58,12 @@ impl ContainerOptions {
             return Err(format!("invalid CPU shares {shares}: use a value from {min} to {max}"));
         }
         Ok(())
+    }
+
+    /// The size of `/dev/shm` in bytes, with Docker's default.
+    #[must_use]
+    pub const fn shm_size(&self) -> u64 {
+        if self.shm_bytes == 0 { 64 << 20 } else { self.shm_bytes }
     }
 
     /// Whether a protection applies to the container.

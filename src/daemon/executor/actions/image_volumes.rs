@@ -18,15 +18,15 @@ impl ActionRunner {
 
     /// Fails if another task of the service writes to an image volume that the leader does not
     /// know. A leader of an earlier release knows none, and so allows a start-first update.
-    pub(super) fn refuse_second_writer(&self, id: TaskId) -> Result<(), StepError> {
-        let Ok(Some(TaskRecord { task, image, .. })) = TaskRecord::read(&self.data, id) else {
-            return Ok(());
-        };
+    pub(super) fn refuse_second_writer(
+        &self,
+        TaskRecord { task, image, .. }: &TaskRecord,
+    ) -> Result<(), StepError> {
         let is_predecessor = |other: TaskId| {
             let record = TaskRecord::read(&self.data, other).ok().flatten();
-            other != id && record.is_some_and(|it| it.task.service == task.service)
+            other != task.id && record.is_some_and(|it| it.task.service == task.service)
         };
-        for Mount { target, kind, .. } in self.image_mounts(&task, &image.to_string()) {
+        for Mount { target, kind, .. } in self.image_mounts(task, &image.to_string()) {
             let MountKind::Volume { name, .. } = kind else { continue };
             for writer in self.runtime.running_writers(std::slice::from_ref(&name))? {
                 if is_predecessor(writer) && self.runtime.is_running(writer)? {

@@ -5,9 +5,9 @@
 //! other resource has an owner.
 
 mod image_volumes;
+mod network;
 mod recovery;
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Scope, ScopedJoinHandle};
@@ -20,7 +20,7 @@ use crate::base::time::Time;
 use crate::daemon::executor::health;
 use crate::daemon::executor::host_settings::HostSettings;
 use crate::daemon::executor::lanes::MissingImage;
-use crate::daemon::executor::task_net::{hosts, resolv_conf, task_net};
+use crate::daemon::executor::task_net::{default_hostname, hosts, resolv_conf};
 use crate::daemon::host::Host;
 use crate::daemon::images::{FetchError, Fetcher};
 use crate::daemon::storage::records::{self, TaskRecord};
@@ -31,7 +31,6 @@ use crate::host::os::clock::Clock;
 use crate::host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
 use crate::host::secrets::sealed_copies::SealedCopies;
 use crate::logic::manager::io::Fence;
-use crate::logic::mesh;
 use crate::logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
 use crate::logic::worker::shim_grace;
 use crate::model::image::reference::Reference;
@@ -240,17 +239,14 @@ impl ActionRunner {
         // the record write on a slow SD card. The same applies to nft, since nothing runs yet.
         let waiting = std::thread::scope(|scope| {
             let recorded = spawn_scoped(scope, || record.write_if_changed(&self.data))?;
-            let net = Arc::new(task_net(task, prepare));
+            let net = Arc::new(self.prepare_network(prepare)?);
             let spawn_net_step = |step: fn(&Net, &TaskNet) -> Result<(), NetError>| {
                 let (host, net) = (Arc::clone(&self.net), Arc::clone(&net));
                 spawn_scoped(scope, move || {
                     net.as_ref().as_ref().map_or(Ok(()), |net| step(&host, net))
                 })
             };
-            let network_error = |err: NetError| {
-                let context = format!("cannot set up the network of task {task}");
-                StepError::host(error_chain::with_context(&context, &err))
-            };
+            let network_error = |err: NetError| network::failed(task, &err);
             let linked = spawn_net_step(|net, task| net.setup_task(task).map(drop))?;
             let inputs = self.inputs(task, prepare, &image)?;
             let prepared_bundle = self.runtime.prepare(task, &inputs);
@@ -268,8 +264,7 @@ impl ActionRunner {
             let opened = spawn_net_step(Net::allow_task)?;
             let redirected = spawn_scoped(scope, move || {
                 if let Some(net) = net.as_ref() {
-                    self.redirect_ports(net, prepare);
-                    self.redirect_dns(net, prepare);
+                    self.redirect(net, &prepare.task);
                 }
             })?;
             let created = self.runtime.create(task);
@@ -298,29 +293,6 @@ impl ActionRunner {
         }
     }
 
-    /// A failure does not reject the task: most servers work without the redirection, and kernels
-    /// forbid its rules in unprivileged containers.
-    fn redirect_ports(&self, net: &TaskNet, prepare: &Prepare) {
-        if let Err(err) = self.net.redirect_ports(net, &prepare.task.ports) {
-            log::warn!(
-                "the published ports of task {} work only on its first address (listen on 0.0.0.0, \
-                 and publish UDP ports with source=client): {}",
-                net.task,
-                error_chain::format(&err)
-            );
-        }
-    }
-
-    /// A failure does not reject the task, whose `resolv.conf` names the gateway.
-    fn redirect_dns(&self, net: &TaskNet, prepare: &Prepare) {
-        if prepare.task.spec.networks.is_empty() {
-            return;
-        }
-        let servers = mesh::name_servers(prepare.container.dns.as_ref(), prepare.networks.iter());
-        let result = self.net.redirect_dns(net, servers.into_iter().find(Ipv4Addr::is_loopback));
-        log_err_chain!(warn, result, "task {} has no resolver on 127.0.0.11", net.task);
-    }
-
     /// Collects the inputs for creating the container.
     fn inputs(
         &self,
@@ -338,8 +310,7 @@ impl ActionRunner {
         }
         let on_host = prepare.task.spec.uses_host_network();
         if container.hostname.is_empty() {
-            container.hostname =
-                if on_host { self.description.hostname.clone() } else { task.short() };
+            container.hostname = default_hostname(&prepare.task, &self.net, &self.description);
         }
         let etc_hosts = hosts(prepare, &container.hostname, self.net.names().gateway);
         Ok(ContainerInputs {
@@ -362,13 +333,16 @@ impl ActionRunner {
                 self.net.names().gateway,
             ),
             lease: shim_grace(&prepare.task),
-            ..ContainerInputs::default()
+            ..self.shared_inputs(prepare)?
         })
     }
 
     fn start(&self, task: TaskId, deadline: Option<Time>) -> Result<Outcome, StepError> {
         self.ensure_open()?;
-        self.refuse_second_writer(task)?;
+        if let Ok(Some(record)) = TaskRecord::read(&self.data, task) {
+            self.refuse_second_writer(&record)?;
+            self.connect_at_start(&record)?;
+        }
         let deadline = deadline.map(|deadline| self.clock.instant(deadline));
         let started = self.runtime.start_before(task, deadline).map_err(StepError::starting)?;
         Ok(started.map_or(Outcome::LeaseExpired, |pid| Outcome::Started { pid }))

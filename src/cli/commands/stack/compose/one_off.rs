@@ -11,8 +11,9 @@ use crate::compose::stack::{Service, Stack};
 use crate::compose::translate::{clean, escape_templates};
 use crate::model::compose_labels::{CONTAINER_NAME, DEPENDS_ON, ONE_OFF, SERVICE, is_compose};
 use crate::model::engine::container_spec::{BindOptions, ContainerSpec, HealthConfig, Mount};
-use crate::model::engine::service::{PortConfig, ReplicatedJob, ServiceMode};
+use crate::model::engine::service::{PortConfig, ReplicatedJob, ServiceMode, ServiceSpec};
 use crate::model::engine::task::{RestartPolicy, Task};
+use crate::model::service::sharing::SHAREABLE;
 use crate::model::volume::LABEL_PINNED;
 
 /// The job `name` with the settings of `service`. `replica` is a task of that service, if it has one.
@@ -32,6 +33,7 @@ pub(super) fn derive(
     spec.mode = ServiceMode { replicated_job: Some(once), ..ServiceMode::default() };
     (spec.update_config, spec.rollback_config) = (None, None);
     (spec.schedule, spec.time_zone) = Default::default();
+    leave_to_service(spec);
     let container_name = container(spec).labels.remove(CONTAINER_NAME);
     let key = spec.labels.get(SERVICE);
     let is_kept = |alias: &String| {
@@ -162,4 +164,13 @@ pub(super) fn add_mount(
     mounts.retain(|it| it.target != mount.target);
     mounts.push(mount);
     Ok(())
+}
+
+/// Removes what only the service's own task can have: its addresses, and the namespaces that it owns.
+fn leave_to_service(spec: &mut ServiceSpec) {
+    spec.task_template.networks.iter_mut().for_each(|it| it.ipv4_address.clear());
+    let container = container(spec);
+    container.kill_switch = false;
+    let modes = [&mut container.network_mode, &mut container.pid_mode, &mut container.ipc_mode];
+    modes.into_iter().filter(|it| *it == SHAREABLE).for_each(String::clear);
 }

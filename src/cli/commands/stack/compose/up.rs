@@ -77,6 +77,10 @@ fn scale(stack: &mut Stack, text: &str) -> Result<(), CliError> {
     if count > 1 && container(&mut stack.services[index].spec).labels.contains_key(CONTAINER_NAME) {
         return Err(plain(format!("cannot scale {key}: remove its container_name")));
     }
+    let networks = &stack.services[index].spec.task_template.networks;
+    if count > 1 && networks.iter().any(|it| !it.ipv4_address.is_empty()) {
+        return Err(plain(format!("cannot scale {key}: remove its ipv4_address")));
+    }
     let Some(mode) = &mut stack.services[index].spec.mode.replicated else {
         return Err(plain(format!("cannot scale {key}: it is a global service or a job")));
     };

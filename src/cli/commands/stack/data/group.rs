@@ -3,7 +3,9 @@
 use super::Input;
 use super::locate::{Basis, Location, Locator, files_node, own_claim};
 use super::pins;
-use super::sources::{constraints, image_volumes, is_relative, mounts_path, pinning_volumes};
+use super::sources::{
+    constraints, image_volumes, is_relative, mounts_path, namespaces, pinning_volumes,
+};
 use crate::cli::commands::stack::cluster::Cluster;
 use crate::cli::commands::stack::services::ServicePlan;
 use crate::compose::diagnostic::Diagnostics;
@@ -41,7 +43,16 @@ impl<'a> Group<'a> {
                 "{} share volumes or binds, but no node suits them all; each node has its own copy",
                 names.join(", ")
             );
-            first.desired.origin.warning(diagnostics, message);
+            let is_stuck = |it: &&ServicePlan| {
+                it.eligible_nodes.is_empty() && namespaces(&it.desired.spec).next().is_some()
+            };
+            match group.members.iter().map(|it| it.1).find(is_stuck) {
+                Some(stuck) => stuck.desired.origin.error(
+                    diagnostics,
+                    "no node suits all services that share its namespaces: change their constraints",
+                ),
+                None => first.desired.origin.warning(diagnostics, message),
+            }
             let alone = |index: &usize| Self::resolve(&[*index], all, labels, input, diagnostics);
             return indexes.iter().flat_map(alone).collect();
         }

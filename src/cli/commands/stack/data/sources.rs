@@ -12,6 +12,7 @@ use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::volume::ClusterVolume;
 use crate::model::local_data::{parse_volume_name, path_volume_name};
 use crate::model::protocol::delivery::clean_path;
+use crate::model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
 use crate::model::volume::{LABEL_PINNED, is_node_local};
 
 /// The placeholder for the slot in the name of a volume.
@@ -139,7 +140,19 @@ pub(super) fn shared(service: &ServicePlan, binds: &[String]) -> BTreeSet<String
     let mut names = volumes(&service.desired.spec, is_in_memory);
     names.extend(pinning_volumes(service, binds));
     names.extend(binds.iter().cloned());
+    names.extend(namespaces(&service.desired.spec));
     names
+}
+
+/// `service:OWNER` for each namespace that the service shares.
+pub(super) fn namespaces(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let container = spec.task_template.container_spec.iter();
+    container.flat_map(|it| [&it.network_mode, &it.pid_mode, &it.ipc_mode]).filter_map(|mode| {
+        match mode.as_str() {
+            SHAREABLE => Some(format!("{SERVICE_PREFIX}{}", spec.name)),
+            _ => mode.starts_with(SERVICE_PREFIX).then(|| mode.clone()),
+        }
+    })
 }
 
 /// The copies of the volumes that have kept a path of the service's image.

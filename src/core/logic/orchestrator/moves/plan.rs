@@ -22,7 +22,7 @@ pub(super) struct Group {
     pub(super) from: NodeId,
     /// The requested volume comes first.
     pub(super) volumes: Vec<String>,
-    /// An unassigned sample task for each slot that mounts one of the volumes.
+    /// An unassigned sample task for each slot that has to move with the volumes.
     pub(super) tasks: Vec<Task>,
 }
 
@@ -112,11 +112,18 @@ impl Group {
                     self.add_volume(tx, data.name);
                 }
             }
+            if task.spec.sharing().is_used() {
+                self.add_task(task);
+            }
         }
-        if !self.tasks.iter().any(|it| (it.service, it.slot) == (service.id, slot)) {
+        self.add_task(task);
+        Ok(())
+    }
+
+    fn add_task(&mut self, task: Task) {
+        if !self.tasks.iter().any(|it| (it.service, it.slot) == (task.service, task.slot)) {
             self.tasks.push(Task { node: None, ..task });
         }
-        Ok(())
     }
 
     /// The task that the slot would get on the source, with its image volumes.

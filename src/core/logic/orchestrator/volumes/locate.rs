@@ -3,6 +3,8 @@
 //! Services that share local data, directly or through others, form a group that runs on one node.
 //! A task's own data comes first. Without any, it goes to the data of its group, or else to the
 //! group's tasks. The first task of a group prefers a node that suits all members.
+//!
+//! Shared namespaces form a group too. Their owner is placed as above, and its members follow it.
 
 use super::{
     copies, generation_on, identity, image_volumes, is_available, is_on_claimed_node, is_remote,
@@ -11,8 +13,9 @@ use super::{
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, TaskId};
 use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
-use crate::logic::volumes::{LocalData, named_mounts, shared_data};
+use crate::logic::volumes::{LocalData, follows_group, shared_data};
 use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, overlaps};
+use crate::model::name::Name;
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
@@ -46,10 +49,11 @@ pub(in crate::logic::orchestrator) fn locate(
     let mut location: Option<Location> = None;
     let mut own = local_data(tx, task);
     own.extend(image_volumes::imported(tx, task));
-    for data in &own {
-        let Some(next) = Location::of(tx, &data.name, nodes_with_data(tx, data, task)?) else {
-            continue;
-        };
+    let of_data =
+        own.iter().map(|it| Ok(Location::of(tx, &it.name, nodes_with_data(tx, it, task)?)));
+    let of_owners = task.spec.sharing().joined().map(|it| locate_owner(tx, it, task).map(Some));
+    for next in of_data.chain(of_owners) {
+        let Some(next) = next? else { continue };
         match &mut location {
             None => location = Some(next),
             Some(first) => {
@@ -74,6 +78,23 @@ pub(in crate::logic::orchestrator) fn locate(
     Ok(location)
 }
 
+/// The node of the service whose namespaces the task joins.
+fn locate_owner(tx: &Transaction<'_>, name: &Name, task: &Task) -> Result<Location, String> {
+    let subject = format!("service {name}, whose namespaces it joins,");
+    let owner = tx.store.service_named(name).ok_or_else(|| format!("{subject} does not exist"))?;
+    if !task.spec.sharing().is_offered_by(name, owner.spec.task.sharing()) {
+        return Err(format!(
+            "{subject} has not made them shareable: deploy both services together"
+        ));
+    }
+    let tasks = tx.store.tasks_of_service(owner.id);
+    let placed = tasks.filter(|it| it.is_active() && it.is_assigned() && !tx.is_lost(it));
+    let current = placed.max_by_key(|it| (it.desired, it.status.state, it.meta.created));
+    let node = current.and_then(|it| it.node).ok_or_else(|| format!("{subject} is not running"))?;
+    let description = format!("{subject} is on {}", node_name(tx, node, ""));
+    Ok(Location { description, name: None, nodes: vec![node] })
+}
+
 /// The nodes that satisfy the constraints of all services in the task's group, if it has any.
 pub(in crate::logic::orchestrator) fn group_nodes(tx: &Transaction<'_>) -> Vec<NodeId> {
     let mut constraints = DataLabels::read(&tx.service().spec.labels).constraints;
@@ -92,8 +113,8 @@ pub(in crate::logic::orchestrator) fn group_members<'a>(
     Group::of(tx, service).others
 }
 
-/// Stops the tasks that share only a tmpfs with a group that now runs on another node. Returns
-/// whether there were any.
+/// Stops the tasks that share only a tmpfs or namespaces with a group that now runs on another
+/// node. Returns whether there were any.
 pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
     let mode = tx.service().spec.mode;
     let is_separated = |task: &Task| {
@@ -101,7 +122,7 @@ pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
             && task.is_assigned()
             && !tx.is_lost(task)
             && !tx.is_outdated(task)
-            && named_mounts(&task.spec).any(|mount| mount.is_shared_tmpfs(mode))
+            && follows_group(&task.spec, mode)
             && !is_on_claimed_node(tx, task)
             && locate(tx, task).ok().flatten().is_some_and(|location| {
                 location
@@ -190,6 +211,11 @@ impl<'a> Group<'a> {
             group.others.push(other);
             group.data.extend(data);
         }
+        // A member cannot leave its owner, so even the volumes of its image decide the owner's node.
+        for member in group.others.iter().filter(|it| it.spec.task.sharing().is_used()) {
+            let tasks = tx.store.tasks_of_service(member.id).filter(|it| it.is_active());
+            group.data.extend(tasks.flat_map(|it| local_data(tx, it)).map(|it| it.name));
+        }
         group
     }
 
@@ -206,7 +232,8 @@ impl<'a> Group<'a> {
             placed.filter(|(node, _)| is_available(tx, *node) && allows(tx, task, *node)).collect();
         let (first, service) = placed.first()?;
         let host = node_name(tx, *first, "");
-        let description = format!("it shares data with service {service} on {host}");
+        let subject = if task.spec.sharing().is_used() { "namespaces" } else { "data" };
+        let description = format!("it shares {subject} with service {service} on {host}");
         let nodes = placed.iter().map(|(node, _)| *node).collect();
         Some(Location { description, name: None, nodes })
     }

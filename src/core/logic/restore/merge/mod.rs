@@ -292,7 +292,8 @@ impl Merge {
         for address in &task.addresses {
             self.ensure_network(*address, &state.networks)?;
             let lease = self.store.lease(address.network, address.address);
-            if !matches!(lease, Some(Lease::Task(id)) if id == task.id) {
+            let is_borrowed = task.borrows(address) && lease == Some(Lease::Service(task.service));
+            if !is_borrowed && lease != Some(Lease::Task(task.id)) {
                 self.free_address(*address, is_stateful)?;
             }
         }

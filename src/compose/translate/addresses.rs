@@ -1,0 +1,52 @@
+//! `ipv4_address`. The daemon repeats these checks, but only once the network exists.
+
+use std::net::Ipv4Addr;
+
+use super::field::Field;
+use crate::base::collections::BTreeMap;
+use crate::compose::stack::Service;
+use crate::model::network::Subnet;
+use crate::model::service::LABEL_RESERVED_ADDRESSES;
+
+/// The address in a service's `settings` for a network, or an empty string.
+pub(super) fn parse(settings: &Field<'_>, network: &Field<'_>) -> String {
+    let check = |text: &str| {
+        let address: Ipv4Addr = text.parse().or(Err(format!("{text:?} is not an IPv4 address")))?;
+        if !network.flag("external") {
+            let pool = network.node.get("ipam").and_then(|it| it.items_at("config").first());
+            let subnet: Option<Subnet> = pool.and_then(|it| it.str_at("subnet")?.parse().ok());
+            let subnet = subnet.ok_or("the network needs a subnet: add one under ipam.config")?;
+            let gateway = pool.and_then(|it| it.str_at("gateway")?.parse().ok()).or(subnet.nth(1));
+            subnet.check_host(address, gateway.unwrap_or(subnet.base))?;
+        }
+        Ok::<_, String>(address.to_string())
+    };
+    let field =
+        settings.get("ipv4_address").filter(|it| it.as_text().is_some_and(|it| !it.is_empty()));
+    field.and_then(|it| it.parse(check)).unwrap_or_default()
+}
+
+/// Refuses an address with two tasks, and reserves all addresses against the other services.
+pub(super) fn reserve(fields: &[(&str, Field<'_>)], services: &mut [Service]) {
+    let mut owners = BTreeMap::new();
+    for ((key, field), Service { spec, .. }) in fields.iter().zip(&*services) {
+        let replicas = spec.mode.replicated.as_ref().and_then(|it| it.replicas);
+        let tasks =
+            replicas.or(spec.mode.replicated_job.as_ref().and_then(|it| it.total_completions));
+        for network in spec.task_template.networks.iter().filter(|it| !it.ipv4_address.is_empty()) {
+            let address = &network.ipv4_address;
+            if let Some(other) = owners.insert(address.clone(), key) {
+                field.error(format!("{other} has the address {address} too: choose another"));
+            }
+            if tasks.is_none_or(|it| it > 1) {
+                field.error(
+                    "a fixed address belongs to one task: use one replica, or remove ipv4_address",
+                );
+            }
+        }
+    }
+    let list = owners.into_keys().collect::<Vec<_>>().join(",");
+    for service in services.iter_mut().filter(|_| !list.is_empty()) {
+        service.spec.labels.insert(LABEL_RESERVED_ADDRESSES.to_owned(), list.clone());
+    }
+}

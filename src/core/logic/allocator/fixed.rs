@@ -1,0 +1,57 @@
+//! Addresses that the user chooses. The service leases such an address as its virtual IP, and each
+//! of its tasks borrows it ([`Task::borrows`]).
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use crate::model::network::Network;
+use crate::model::service::{LABEL_RESERVED_ADDRESSES, Service, ServiceSpec};
+use crate::model::task::{Address, Task};
+
+/// Checks that the spec's fixed addresses are in their subnets, and that no other service has one.
+pub(crate) fn check<'a>(
+    spec: &ServiceSpec,
+    networks: &mut dyn Iterator<Item = &'a Arc<Network>>,
+    services: &mut dyn Iterator<Item = &'a Arc<Service>>,
+    tasks: &mut dyn Iterator<Item = &'a Arc<Task>>,
+) -> Result<(), String> {
+    let fixed: Vec<Address> = spec.task.fixed_addresses().collect();
+    if fixed.is_empty() {
+        return Ok(());
+    }
+    for network in networks {
+        let mut own = fixed.iter().filter(|it| it.network == network.id);
+        own.try_for_each(|it| network.subnet.check_host(it.address, network.gateway))?;
+    }
+    let tasks = tasks.filter(|it| it.is_active()).map(|it| (&it.service_name, &it.addresses));
+    for (name, held) in services.map(|it| (&it.spec.name, &it.vips)).chain(tasks) {
+        if let Some(taken) = fixed.iter().find(|it| *name != spec.name && held.contains(it)) {
+            return Err(format!(
+                "the address {} is in use by service {name}: choose another, or first run 'skep \
+                 service rm {name}', which keeps its volumes",
+                taken.address
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The virtual IPs of `service` once it has the spec `new`. A fixed address is leased in the same
+/// write, so that no other task gets it first.
+pub(crate) fn vips_after_update(service: &Service, new: &ServiceSpec) -> Vec<Address> {
+    let fixed = || service.spec.task.fixed_addresses().chain(new.task.fixed_addresses());
+    let kept = service.vips.iter().filter(|vip| fixed().all(|it| it.network != vip.network));
+    kept.copied().chain(new.task.fixed_addresses()).collect()
+}
+
+pub(crate) fn reserved(spec: &ServiceSpec) -> Vec<Ipv4Addr> {
+    let list = spec.labels.get(LABEL_RESERVED_ADDRESSES).map_or("", String::as_str);
+    list.split(',').filter_map(|it| it.parse().ok()).collect()
+}
+
+/// Gives a new task the addresses that it borrows from its service.
+pub(crate) fn lend(service: &Service, task: &mut Task) {
+    let lent = task.spec.fixed_addresses().chain(service.vips.iter().copied());
+    let lent: Vec<_> = lent.filter(|it| task.borrows(it)).collect();
+    task.addresses.splice(..0, lent);
+}

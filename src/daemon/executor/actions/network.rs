@@ -1,0 +1,106 @@
+//! Connects a task to its networks, and to the namespaces that it shares.
+
+use super::{ActionRunner, StepError};
+use crate::base::error_chain;
+use crate::base::id::TaskId;
+use crate::daemon::executor::task_net::task_net;
+use crate::daemon::storage::records::TaskRecord;
+use crate::host::net::{Step, TaskNet};
+use crate::host::runtime::ContainerInputs;
+use crate::logic::mesh;
+use crate::logic::worker::io::Prepare;
+use crate::model::service::sharing::Share;
+use crate::model::task::Task;
+
+impl ActionRunner {
+    /// Returns the network to set up now. A task that shares its network or borrows its addresses
+    /// gets only a namespace here, because its predecessor may still be running.
+    pub(super) fn prepare_network(
+        &self,
+        Prepare { task, networks, .. }: &Prepare,
+    ) -> Result<Option<TaskNet>, StepError> {
+        let prepared =
+            match (task.spec.sharing().network.owner(&task.service_name), task_net(task, networks))
+            {
+                (Some(owner), _) => self.net.join_network(task.id, owner),
+                (None, Some(net)) if task.spec.takes_service_addresses() => {
+                    self.net.ensure_until(&net, Step::Configured).map(drop)
+                }
+                (None, net) => return Ok(net),
+            };
+        prepared.map(|()| None).map_err(|err| failed(task.id, &err))
+    }
+
+    /// Completes the network that [`Self::prepare_network`] has left for the start.
+    pub(super) fn connect_at_start(
+        &self,
+        TaskRecord { task, networks, .. }: &TaskRecord,
+    ) -> Result<(), StepError> {
+        let net = task_net(task, networks).filter(|_| task.spec.takes_service_addresses());
+        let Some(net) = net else { return Ok(()) };
+        if task.spec.sharing().network == Share::Owner {
+            self.take_over_network(task, &net)?;
+        }
+        self.net.ensure_until(&net, Step::Allowed).map_err(|err| failed(task.id, &err))?;
+        self.redirect(&net, task);
+        Ok(())
+    }
+
+    fn take_over_network(&self, task: &Task, net: &TaskNet) -> Result<(), StepError> {
+        const NEEDS: &str = "the kill switch needs cgroup v2, Linux 5.13 and nftables 0.9.9: upgrade the \
+                             node, or set kill_switch: false under x-skep";
+        // This may create the container again, and with it the cgroup that the kill switch names.
+        self.runtime.refresh_binds(task.id)?;
+        let find_cgroup = || self.runtime.cgroups().unified_path(&task.id.to_string());
+        let cgroup = task.spec.sharing().kill_switch.then(|| find_cgroup().ok_or(NEEDS));
+        let cgroup = cgroup.transpose().map_err(|it| StepError::host(it.to_owned()))?;
+        let reset =
+            self.net.reset_shared(net, cgroup.as_ref().map(|(path, depth)| (&**path, *depth)));
+        reset.map_err(|err| match cgroup {
+            Some(_) => StepError::host(format!("{}; {NEEDS}", error_chain::format(&err))),
+            None => failed(task.id, &err),
+        })?;
+        let dir = self.net.shared_dir(&task.service_name);
+        self.runtime.share_etc_files(task.id, &dir).map_err(|err| failed(task.id, &err))
+    }
+
+    /// Container inputs in which only the shared namespaces and files are set.
+    pub(super) fn shared_inputs(
+        &self,
+        Prepare { task, pid_owner, .. }: &Prepare,
+    ) -> Result<ContainerInputs, StepError> {
+        let (sharing, name) = (task.spec.sharing(), &task.service_name);
+        let shm_bytes =
+            (sharing.ipc == Share::Owner).then(|| task.spec.container.options.shm_size());
+        let ipc = sharing.ipc.owner(name).map(|owner| self.net.join_ipc(task.id, owner, shm_bytes));
+        Ok(ContainerInputs {
+            pid_namespace: pid_owner.map(|pid| format!("/proc/{pid}/ns/pid").into()),
+            ipc: ipc.transpose().map_err(|err| StepError::host(error_chain::format(&err)))?,
+            shared_etc: sharing.network.owner(name).map(|owner| self.net.shared_dir(owner)),
+            ..ContainerInputs::default()
+        })
+    }
+
+    /// Redirects published ports and DNS queries. A failure does not reject the task: most work
+    /// without these rules, and kernels forbid them in unprivileged containers.
+    pub(super) fn redirect(&self, net: &TaskNet, task: &Task) {
+        if let Err(err) = self.net.redirect_ports(net, &task.ports) {
+            log::warn!(
+                "the published ports of task {} work only on its first address (listen on 0.0.0.0, \
+                 and publish UDP ports with source=client): {}",
+                net.task,
+                error_chain::format(&err)
+            );
+        }
+        if !task.spec.networks.is_empty() {
+            let result =
+                self.net.redirect_dns(net, &mesh::name_servers(task.spec.container.dns.as_ref()));
+            log_err_chain!(warn, result, "task {} has no resolver on 127.0.0.11", net.task);
+        }
+    }
+}
+
+pub(super) fn failed(task: TaskId, err: &(dyn std::error::Error + 'static)) -> StepError {
+    let context = format!("cannot set up the network of task {task}");
+    StepError::host(error_chain::with_context(&context, err))
+}

@@ -1,0 +1,55 @@
+//! Hands a shared network namespace to its owner's next task, and keeps the members in its tunnel.
+//!
+//! The owner needs the default route to reach its VPN server, and the members would use that route
+//! whenever the tunnel is down. The kill switch is an nft rule in the namespace: only sockets of the
+//! owner's cgroup may open a flow through the gateway to a host outside the task's networks. It is
+//! installed before the namespace gets its interface, and needs no daemon afterwards.
+//!
+//! The rule spares established flows, because WireGuard's encrypted packets keep the socket of the
+//! member that sent their content. A flow that loses its tunnel still has the tunnel's source
+//! address, which the node drops.
+
+use super::{Net, NetError, Result, TaskNet};
+use crate::host::netlink::Socket;
+
+impl Net {
+    /// Removes the interfaces and routing rules that the previous owner has left, on which a VPN
+    /// client would fail, and sets the kill switch. `cgroup` is the owner's path below
+    /// `/sys/fs/cgroup` with its depth in the hierarchy, or `None` for no kill switch.
+    pub(crate) fn reset_shared(&self, net: &TaskNet, cgroup: Option<(&str, usize)>) -> Result<()> {
+        let task = net.task;
+        self.in_namespace(task, &|| {
+            let mut socket = Socket::open().map_err(NetError::Host)?;
+            for link in socket.links().map_err(NetError::Host)? {
+                // The kernel keeps `lo`, and fallback devices such as `sit0`.
+                log_err!(debug, socket.delete_link(&link.name), "task {task} keeps {}", link.name);
+            }
+            socket.delete_custom_rules().map_err(|source| NetError::Task { task, source })?;
+            self.nft
+                .apply("set the kill switch", &self.render_kill_switch(net, cgroup))
+                .map_err(NetError::Nft)
+        })
+    }
+
+    /// Without a kill switch the previous owner's firewall stays, as the members' only protection.
+    fn render_kill_switch(&self, net: &TaskNet, cgroup: Option<(&str, usize)>) -> String {
+        let Some((path, level)) = cgroup else {
+            return "add table ip skep_kill_switch\ndelete table ip skep_kill_switch\n".to_owned();
+        };
+        let gateway = self.names.gateway;
+        let subnets: Vec<_> = net.addresses.iter().map(|it| it.subnet.to_string()).collect();
+        let subnets = subnets.join(", ");
+        format!(
+            r#"flush ruleset
+table ip skep_kill_switch {{
+	chain output {{
+		type filter hook output priority 200; policy accept;
+		ct state established,related accept
+		ip daddr {{ {gateway}, {subnets} }} accept
+		rt ip nexthop {gateway} socket cgroupv2 level {level} != "{path}" counter reject
+	}}
+}}
+"#
+        )
+    }
+}
