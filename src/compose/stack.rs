@@ -8,6 +8,7 @@ use crate::model::engine::Labels;
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::standby::StandbyRequest;
+use crate::model::image::platform::Platform;
 pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 
 /// Docker's label for a service's image as the file names it.
@@ -73,7 +74,29 @@ pub struct Service {
     /// The file declares that all nodes have the sources of the service's bind mounts.
     pub shared_binds: bool,
     pub standbys: Vec<Standby>,
+    pub build: Option<Build>,
+    /// Its image comes from a build, so no registry is asked for it.
+    pub is_built: bool,
 }
+
+/// How to build a service's image.
+#[derive(Clone, Default)]
+pub struct Build {
+    /// An absolute path or a URL.
+    pub context: String,
+    /// The text of `dockerfile_inline`.
+    pub dockerfile: Option<String>,
+    /// The options that Docker, Podman and Buildah have in common, each as `--NAME=VALUE`.
+    pub flags: Vec<String>,
+    /// The variables through which the builder receives secrets.
+    pub variables: Labels,
+    /// Empty means those of the nodes that may run the service.
+    pub platforms: Vec<Platform>,
+    /// `pull_policy: build`.
+    pub is_forced: bool,
+}
+
+impl_debug!(Build { context, .. });
 
 /// A standby that the file asks for.
 #[derive(Clone, Debug)]

@@ -32,6 +32,7 @@ pub struct Compose {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 pub enum ComposeCommand {
+    Build(Build),
     Config(Config),
     Cp(Cp),
     Down(Down),
@@ -45,6 +46,30 @@ pub enum ComposeCommand {
     Start(Start),
     Stop(Stop),
     Up(Up),
+}
+
+/// Build images with Docker, Podman or Buildah, and load them into the cluster
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "build", note = "[SERVICE...]")]
+pub struct Build {
+    /// set a build argument
+    #[argh(option, arg_name = "list")]
+    pub build_arg: Vec<String>,
+    /// do not use the builder's cache
+    #[argh(switch)]
+    pub no_cache: bool,
+    /// pull newer base images
+    #[argh(switch)]
+    pub pull: bool,
+    /// suppress the builder's progress output
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+    /// also build the images of dependencies
+    #[argh(switch)]
+    pub with_dependencies: bool,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
 }
 
 /// Print the Compose files after merging and interpolation
@@ -283,6 +308,9 @@ flatten! {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "run", note = "SERVICE [COMMAND] [ARG...]")]
 pub struct RunArgs {
+    /// build images first, even if they exist
+    #[argh(switch)]
+    pub build: bool,
     /// run in the background, and print the container's ID
     #[argh(switch, short = 'd')]
     pub detach: bool,
@@ -349,7 +377,7 @@ pub struct Stop {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "up", note = "[SERVICE...]")]
 pub struct Up {
-    /// fail if a service has a build section, because skep builds no images
+    /// build images first, even if they exist
     #[argh(switch)]
     pub build: bool,
     /// create services, but leave them stopped
@@ -373,7 +401,7 @@ pub struct Up {
     /// replace the containers even if nothing has changed
     #[argh(switch)]
     pub force_recreate: bool,
-    /// build no images, which is always the case
+    /// build no image, even if it is missing
     #[argh(switch)]
     pub no_build: bool,
     /// print no colours, which is always the case

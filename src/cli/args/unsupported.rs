@@ -22,9 +22,9 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
     (
         "compose",
         &[
-            "attach", "build", "commit", "create", "events", "export", "images", "kill", "pause",
-            "port", "publish", "push", "rm", "scale", "stats", "top", "unpause", "version",
-            "volumes", "wait", "watch",
+            "attach", "commit", "create", "events", "export", "images", "kill", "pause", "port",
+            "publish", "push", "rm", "scale", "stats", "top", "unpause", "version", "volumes",
+            "wait", "watch",
         ],
     ),
     ("network", &["connect", "disconnect"]),

@@ -113,17 +113,11 @@ fn exposed_ports(entry: &Field<'_>) -> Option<String> {
 }
 
 fn image(service: &Field<'_>) -> String {
-    if let Some(image) = service.text("image").filter(|image| !image.is_empty()) {
-        return image;
+    let image = service.text("image").unwrap_or_default();
+    if image.is_empty() && service.get("build").is_none() {
+        service.error("the service has no image: name one with `image`");
     }
-    match service.get("build") {
-        Some(build) => build.refuse(
-            "skep does not build images: build it, push it to a registry or load it with \
-             'skep image load', and name it with `image`",
-        ),
-        None => service.error("the service has no image: name one with `image`"),
-    }
-    String::new()
+    image
 }
 
 /// The spec's `Command` and `Args`.

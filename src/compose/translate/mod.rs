@@ -4,6 +4,7 @@
 //! read, and [`unsupported`] reports all others.
 
 mod addresses;
+mod build;
 mod container;
 mod defaults;
 mod deploy;
@@ -21,6 +22,7 @@ mod tests;
 
 use std::path::{Component, Path, PathBuf};
 
+pub(crate) use self::build::default_image;
 pub(crate) use self::container::escape as escape_templates;
 use self::field::{Field, Reader};
 use super::diagnostic::Diagnostics;
@@ -117,6 +119,7 @@ pub(crate) fn translate(
         |section| project.root.get(section).into_iter().flat_map(|it| it.entries()).map(|it| it.0);
     let payloads = |kind: PayloadKind| {
         keys(payloads::section(kind))
+            .filter(|key| payloads::is_mounted(&scope, kind, key))
             .filter_map(|key| payloads::define(&scope, kind, key))
             .collect()
     };

@@ -66,6 +66,17 @@ fn default_mode(scope: &Scope<'_>, reference: &Field<'_>, file: Option<&Field<'_
     0o444
 }
 
+/// Whether a container uses the object. The cluster does not store a secret that only builds use.
+pub(super) fn is_mounted(scope: &Scope<'_>, kind: PayloadKind, key: &str) -> bool {
+    let mut references =
+        scope.root.node.entries_at("services").flat_map(|it| it.1.items_at(section(kind)));
+    let is_mounted = references.any(|it| it.str_at("source") == Some(key));
+    if !is_mounted {
+        scope.definition(section(kind), key).inspect(|it| it.0.skip());
+    }
+    is_mounted
+}
+
 /// The secret or config that the file calls `key`.
 pub(super) fn define(scope: &Scope<'_>, kind: PayloadKind, key: &str) -> Option<Payload> {
     let (field, name) = scope.definition(section(kind), key)?;

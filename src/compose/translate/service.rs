@@ -1,7 +1,9 @@
 //! Assembles the spec of each service, and its dependencies.
 
 use super::field::Field;
-use super::{Scope, addresses, container, defaults, deploy, mounts, networks, payloads, sharing};
+use super::{
+    Scope, addresses, build, container, defaults, deploy, mounts, networks, payloads, sharing,
+};
 use crate::base::collections::BTreeSet;
 use crate::compose::stack::{Condition, Defaults, Dependency, LABEL_IMAGE, ResolveImage, Service};
 use crate::model::engine::Driver;
@@ -51,6 +53,10 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         local_paths.clear();
     }
     let mut container = container::translate(scope, field);
+    let is_built = container.image.is_empty();
+    if is_built {
+        container.image = build::default_image(scope.stack, key);
+    }
     let on_unhealthy =
         extensions.as_ref().and_then(|it| it.choice("on_unhealthy", &["keep", "replace"]));
     container.keep_unhealthy =
@@ -98,8 +104,18 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         ..ServiceSpec::default()
     };
     let resolve_image = field.get("pull_policy").and_then(|policy| resolve_image(&policy));
-    let (origin, depends_on) = (field.origin(), Vec::new());
-    Service { origin, spec, depends_on, resolve_image, local_paths, standbys, shared_binds }
+    let (origin, depends_on, build) = (field.origin(), Vec::new(), build::translate(scope, field));
+    Service {
+        origin,
+        spec,
+        depends_on,
+        resolve_image,
+        local_paths,
+        standbys,
+        shared_binds,
+        build,
+        is_built,
+    }
 }
 
 fn dependencies(scope: &Scope<'_>, service: &Field<'_>) -> Vec<Dependency> {
@@ -125,9 +141,9 @@ fn resolve_image(policy: &Field<'_>) -> Option<ResolveImage> {
     match policy.as_text()?.as_str() {
         "always" => Some(ResolveImage::Always),
         "missing" | "if_not_present" => Some(ResolveImage::Changed),
-        "never" => Some(ResolveImage::Never),
+        "never" | "build" => Some(ResolveImage::Never),
         _ => {
-            policy.ignore("use always, missing or never");
+            policy.ignore("use always, missing, never or build");
             None
         }
     }

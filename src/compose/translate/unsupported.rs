@@ -6,7 +6,6 @@ use crate::compose::node::Value;
 
 /// Keys that do not change what an application does, and why they have no effect.
 const IGNORED_KEYS: &[(&[&str], &str)] = &[
-    (&["build"], "skep does not build images; it runs the one that `image` names"),
     (&["develop", "attach"], "it applies only to Docker Compose's own commands"),
     (&["annotations"], "skep passes no annotations to the runtime; use labels"),
     (&["memswap_limit", "mem_swappiness"], "skep does not configure swap"),

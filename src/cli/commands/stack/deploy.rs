@@ -1,6 +1,6 @@
 //! `stack deploy`: loads the files, plans, and applies the plan.
 //!
-//! **Invariant:** nothing is written until the whole plan is valid. Each write brings the cluster
+//! **Invariant:** only images are written until the whole plan is valid. Each write brings the cluster
 //! closer to the file, and the next plan starts from the cluster's state, so running an interrupted
 //! deploy again completes it.
 
@@ -38,12 +38,13 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     deploy(ctx, load::to_stack(&project, Defaults::Swarm)?, &options)
 }
 
-/// Plans the changes and applies them.
+/// Builds the images that are due, plans the changes and applies them.
 pub(super) fn deploy(
     ctx: &mut Context,
-    stack: Stack,
+    mut stack: Stack,
     options: &DeployOptions,
 ) -> Result<(), CliError> {
+    super::build::run(ctx, &mut stack, options)?;
     let mut plan = Plan::new(ctx, stack, options)?;
     plan.notes.iter().try_for_each(|note| ctx.print_line(note))?;
     if options.dry_run {

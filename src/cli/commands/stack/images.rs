@@ -49,12 +49,14 @@ impl<'a> Images<'a> {
         let is_compose = self.defaults == Defaults::Compose;
         let default = if is_compose { ResolveImage::Changed } else { ResolveImage::Always };
         let policy = self.options.resolve_image.or(desired.resolve_image).unwrap_or(default);
+        let policy = if desired.is_built { ResolveImage::Never } else { policy };
         let spec = &mut desired.spec;
         let skipped = image::pin(ctx, &mut spec.task_template, false, auth)?;
         let name = image_of(spec).to_owned();
         let current = current
             .filter(|it| [image_of(&it.spec), strip_digest(image_of(&it.spec))].contains(&&*name));
-        let is_required = is_compose && !self.options.skipped.contains(&spec.name);
+        let is_required =
+            is_compose && !desired.is_built && !self.options.skipped.contains(&spec.name);
         let required = if is_required { "&requireImage=1" } else { "" };
         if policy != ResolveImage::Always {
             if let Some(current) = current {
@@ -62,8 +64,9 @@ impl<'a> Images<'a> {
             }
             let is_never = policy == ResolveImage::Never;
             // `--resolve-image never` leaves a new service without a digest.
-            let uses_loaded =
-                current.is_some() || (is_never && self.options.resolve_image.is_none());
+            let uses_loaded = current.is_some()
+                || desired.is_built
+                || (is_never && self.options.resolve_image.is_none());
             let present = match (is_compose, is_never) {
                 _ if name.contains('@') => "",
                 (true, true) => "never",

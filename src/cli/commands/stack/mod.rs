@@ -1,5 +1,6 @@
 //! `stack …`: applications that Compose files describe.
 
+mod build;
 mod cluster;
 pub(crate) mod compose;
 mod config;

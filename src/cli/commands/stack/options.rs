@@ -15,6 +15,7 @@ pub(super) struct DeployOptions {
     /// Overrides the `pull_policy` of all services.
     pub resolve_image: Option<ResolveImage>,
     pub with_registry_auth: bool,
+    pub build: BuildPolicy,
     /// The services that are planned, because they may share data with others, but not written.
     pub skipped: BTreeSet<String>,
     /// The services that restart even if they are unchanged.
@@ -37,4 +38,14 @@ pub(super) enum Goal {
     Healthy,
     /// The tasks have also run for a while, and the updates are complete.
     Stable,
+}
+
+/// When a service with a `build` section gets a new image.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum BuildPolicy {
+    /// If neither a node nor its registry has the image.
+    #[default]
+    Missing,
+    Always,
+    Never,
 }

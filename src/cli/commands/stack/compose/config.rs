@@ -8,6 +8,7 @@ use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::compose::node::{Node, Value};
 use crate::compose::print::print;
+use crate::compose::translate::default_image;
 
 pub(super) fn run(
     args: &Config,
@@ -23,14 +24,18 @@ pub(super) fn run(
     }
     let entries = project.root.entries_at(if args.volumes { "volumes" } else { "services" });
     let entries: Vec<_> = entries.collect();
+    let name = project.root.str_at("name").unwrap_or_default();
+    let defaults: Vec<_> = entries.iter().map(|it| default_image(name, it.0)).collect();
     let mut lines: Vec<&str> = match args {
         Config { quiet: true, .. } => return Ok(()),
         Config { services: true, .. } | Config { volumes: true, .. } => {
             entries.iter().map(|it| it.0).collect()
         }
-        Config { images: true, .. } => {
-            entries.iter().filter_map(|it| it.1.str_at("image")).collect()
-        }
+        Config { images: true, .. } => entries
+            .iter()
+            .zip(&defaults)
+            .map(|(it, built)| it.1.str_at("image").unwrap_or(built))
+            .collect(),
         Config { profiles: true, .. } => entries
             .iter()
             .flat_map(|it| it.1.items_at("profiles"))

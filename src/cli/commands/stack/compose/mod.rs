@@ -3,6 +3,7 @@
 //! A project is a stack. As in Compose, progress goes to standard error.
 
 mod attached;
+mod build;
 mod config;
 mod container;
 mod down;
@@ -44,6 +45,7 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
     let client = &ctx.client.clone();
     let find = |files, keys: &[String]| Deployed::find(client, files, keys);
     match args.command {
+        ComposeCommand::Build(args) => build::run(&args, files, progress),
         ComposeCommand::Config(args) => config::run(&args, files, ctx),
         ComposeCommand::Cp(args) => container::cp(&args, files, ctx),
         ComposeCommand::Down(args) => {

@@ -15,13 +15,15 @@ pub(super) fn run(args: &Pull, files: LoadOptions, ctx: &mut Context) -> Result<
     let (_, stack) = load_stack(files, &args.services)?;
     let skipped = others(&stack, full_names(&stack, &args.services), args.include_deps);
     let services = stack.services.iter().filter(|it| !skipped.contains(&it.spec.name));
-    let services = services.filter(|it| it.resolve_image != Some(ResolveImage::Never));
+    let services =
+        services.filter(|it| !it.is_built && it.resolve_image != Some(ResolveImage::Never));
     let mut has_failed = false;
     for name in services.map(|it| image_of(&it.spec)).collect::<BTreeSet<_>>() {
         let request = ImagePull { quiet: args.quiet, image: name.to_owned(), ..<_>::default() };
         if let Err(error) = image::pull(&request, ctx) {
             ctx.print_error(&format!("{name}: {error}"))?;
-            has_failed = true;
+            has_failed |=
+                !stack.services.iter().any(|it| it.build.is_some() && image_of(&it.spec) == name);
         }
     }
     if has_failed && !args.ignore_pull_failures { Err(CliError::Reported) } else { Ok(()) }

@@ -16,7 +16,7 @@ use crate::cli::commands::exec;
 use crate::cli::commands::stack::cluster;
 use crate::cli::commands::stack::deploy::deploy;
 use crate::cli::commands::stack::load::LoadOptions;
-use crate::cli::commands::stack::options::{DeployOptions, Goal};
+use crate::cli::commands::stack::options::{BuildPolicy, DeployOptions, Goal};
 use crate::cli::commands::stack::progress::{Progress, Snapshot, describe, has_ended};
 use crate::cli::commands::stack::remove::wait_until_stopped;
 use crate::cli::context::Context;
@@ -86,6 +86,7 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(String, 
             prune: args.remove_orphans,
             resolve_image: pull::parse_policy(args.pull.as_deref())?,
             with_registry_auth: true,
+            build: if args.build { BuildPolicy::Always } else { BuildPolicy::Missing },
             skipped: others(&extended, vec![name.clone()], !args.no_deps),
             ..DeployOptions::default()
         };

@@ -6,7 +6,7 @@ use super::pull;
 use crate::cli::args::compose::Up;
 use crate::cli::commands::stack::deploy::deploy;
 use crate::cli::commands::stack::load::LoadOptions;
-use crate::cli::commands::stack::options::{DeployOptions, Goal};
+use crate::cli::commands::stack::options::{BuildPolicy, DeployOptions, Goal};
 use crate::cli::commands::stack::services::container;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
@@ -31,14 +31,13 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     if args.force_recreate && args.no_recreate {
         return Err(plain("--force-recreate cannot be combined with --no-recreate"));
     }
-    let (project, mut stack) = load_stack(files, &args.services)?;
-    if let Some((key, _)) =
-        project.root.entries_at("services").find(|it| args.build && it.1.get("build").is_some())
-    {
-        return Err(plain(format!(
-            "skep does not build images: build {key}, push or load it, and omit --build"
-        )));
-    }
+    let build = match (args.build, args.no_build) {
+        (true, true) => return Err(plain("--build cannot be combined with --no-build")),
+        (true, false) => BuildPolicy::Always,
+        (false, true) => BuildPolicy::Never,
+        (false, false) => BuildPolicy::Missing,
+    };
+    let (_, mut stack) = load_stack(files, &args.services)?;
     args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
     let named = full_names(&stack, &args.services);
     let options = DeployOptions {
@@ -49,6 +48,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         prune: args.remove_orphans,
         resolve_image: pull::parse_policy(args.pull.as_deref())?,
         with_registry_auth: true,
+        build,
         skipped: others(&stack, named.clone(), !args.no_deps),
         recreated: named.iter().filter(|_| args.force_recreate).cloned().collect(),
         keep_definitions: args.no_recreate,

@@ -1,0 +1,145 @@
+//! Runs Docker, Podman or Buildah. Their output goes to standard error.
+
+use std::io::{self, Read};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::layout::{Exported, file_error};
+use crate::cli::error::{CliError, plain};
+use crate::compose::stack::Build;
+use crate::model::image::platform::Platform;
+
+/// The variable that chooses the builder.
+const VARIABLE: &str = "SKEP_BUILDER";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Builder {
+    Docker,
+    Podman,
+    Buildah,
+}
+
+impl Builder {
+    /// The first builder that works, among those that the user allows.
+    pub(super) fn find() -> Result<Self, CliError> {
+        let chosen = std::env::var(VARIABLE).unwrap_or_default();
+        let all = [Self::Docker, Self::Podman, Self::Buildah].into_iter();
+        let mut reasons = Vec::new();
+        for builder in all.filter(|it| chosen.is_empty() || it.name() == chosen) {
+            match builder.probe() {
+                Ok(()) => return Ok(builder),
+                Err(reason) => reasons.push(format!("{} {reason}", builder.name())),
+            }
+        }
+        if reasons.is_empty() {
+            return Err(plain(format!(
+                "invalid {VARIABLE} {chosen:?}: use docker, podman or buildah"
+            )));
+        }
+        Err(plain(format!(
+            "this machine has no builder ({}): install one, as with 'apt install buildah'",
+            reasons.join(", ")
+        )))
+    }
+
+    const fn name(self) -> &'static str {
+        ["docker", "podman", "buildah"][self as usize]
+    }
+
+    fn command(self) -> Command {
+        let mut command = Command::new(self.name());
+        command.stdin(Stdio::null());
+        command
+    }
+
+    fn probe(self) -> Result<(), &'static str> {
+        let output = self.command().arg("version").output().or(Err("is not installed"))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        match self {
+            Self::Docker if text.contains("Server: skep") => Err("is connected to skep"),
+            Self::Docker if text.contains("Podman") => Err("is an alias of podman"),
+            _ if output.status.success() => Ok(()),
+            Self::Docker => Err("cannot reach its daemon"),
+            Self::Podman | Self::Buildah => Err("does not start"),
+        }
+    }
+
+    /// Builds one platform, and returns the image's ID. `directory` is for temporary files.
+    pub(super) fn build(
+        self,
+        build: &Build,
+        tag: &str,
+        platform: &Platform,
+        directory: &Path,
+    ) -> Result<String, CliError> {
+        let (mut command, id_file) = (self.command(), directory.join("id"));
+        command.args(["build", "--tag", tag, "--platform", &platform.to_string(), "--iidfile"]);
+        command.arg(&id_file).envs(&build.variables).stdout(io::stderr());
+        if self == Self::Docker {
+            // Attestations would give each build a new ID.
+            command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").args(&build.flags);
+            if build.flags.iter().any(|it| it.starts_with("--secret=")) {
+                command.env("DOCKER_BUILDKIT", "1");
+            }
+        } else {
+            // The OCI format has no HEALTHCHECK.
+            command.args(["--layers", "--format=docker"]);
+            command.args(
+                build.flags.iter().map(|it| if it == "--pull" { "--pull-always" } else { it }),
+            );
+        }
+        if let Some(text) = &build.dockerfile {
+            let path = directory.join("Dockerfile");
+            std::fs::write(&path, text).map_err(file_error(&path))?;
+            command.arg("--file").arg(path);
+        }
+        let status = command.arg(&build.context).status().map_err(|it| self.failed(&it))?;
+        if !status.success() {
+            return Err(self.failed(&format!("{status}{}", emulation_hint(platform))));
+        }
+        Ok(std::fs::read_to_string(&id_file).map_err(file_error(&id_file))?.trim().to_owned())
+    }
+
+    /// Passes the image to `read` in the format of `docker save`.
+    pub(super) fn export(
+        self,
+        id: &str,
+        read: &mut dyn FnMut(&mut dyn Read) -> Result<Exported, CliError>,
+    ) -> Result<Exported, CliError> {
+        let args: &[&str] = match self {
+            Self::Docker => &["save", id],
+            Self::Podman => &["save", "--quiet", id],
+            Self::Buildah => &["push", "--quiet", id, "docker-archive:/dev/stdout"],
+        };
+        let (mut output, writer) = io::pipe().map_err(|it| self.failed(&it))?;
+        let mut child =
+            self.command().args(args).stdout(writer).spawn().map_err(|it| self.failed(&it))?;
+        let exported = read(&mut output);
+        drop(output);
+        let status = child.wait().map_err(|it| self.failed(&it))?;
+        exported.and_then(|it| if status.success() { Ok(it) } else { Err(self.failed(&status)) })
+    }
+
+    fn failed(self, cause: &dyn std::fmt::Display) -> CliError {
+        plain(format!("{} failed: {cause}", self.name()))
+    }
+}
+
+/// The remedy if this machine cannot run the platform's programs. A build without `RUN` needs none.
+fn emulation_hint(platform: &Platform) -> String {
+    let own = Platform::linux(std::env::consts::ARCH, "").with_oci_names();
+    let emulator = match platform.architecture.as_str() {
+        "amd64" => "x86_64",
+        "arm64" => "aarch64",
+        other => other,
+    };
+    if own.rank(platform).is_some()
+        || Path::new(&format!("/proc/sys/fs/binfmt_misc/qemu-{emulator}")).exists()
+    {
+        return String::new();
+    }
+    format!(
+        "\nThis machine has no emulation for {platform}: install the packages qemu-user-static and \
+         binfmt-support, or set `platform` on the service to leave out those nodes."
+    )
+}

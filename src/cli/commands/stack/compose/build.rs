@@ -1,0 +1,27 @@
+//! `compose build`.
+
+use super::project::{full_names, load_stack, others};
+use crate::cli::args::compose::Build;
+use crate::cli::commands::stack::build;
+use crate::cli::commands::stack::load::LoadOptions;
+use crate::cli::commands::stack::options::{BuildPolicy, DeployOptions};
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+
+pub(super) fn run(args: &Build, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
+    let (_, mut stack) = load_stack(files, &args.services)?;
+    let skipped = others(&stack, full_names(&stack, &args.services), args.with_dependencies);
+    if stack.services.iter().all(|it| it.build.is_none() || skipped.contains(&it.spec.name)) {
+        return ctx.print_error("WARNING: no selected service has a build section");
+    }
+    let switches = [(args.no_cache, "--no-cache"), (args.pull, "--pull"), (args.quiet, "--quiet")];
+    for build in stack.services.iter_mut().flat_map(|it| &mut it.build) {
+        build.flags.extend(switches.iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+        build.flags.extend(args.build_arg.iter().map(|it| format!("--build-arg={it}")));
+    }
+    build::run(
+        ctx,
+        &mut stack,
+        &DeployOptions { build: BuildPolicy::Always, skipped, ..<_>::default() },
+    )
+}
