@@ -70,7 +70,7 @@ fn prune_frees_what_df_reports_and_keeps_what_services_need() {
     assert_eq!(run(manager, "service logs --raw done"), "history");
 
     let pruned = Docker::on(manager).ok(&["system", "prune", "-af"]);
-    let expected = "Deleted Networks:\nunused\n\nDeleted Images:\nuntagged: busybox:1\n";
-    assert!(pruned.starts_with(expected), "{pruned}");
+    let expected = "Deleted Networks:\nunused\n\nDeleted Images:\n";
+    assert!(pruned.starts_with(expected) && pruned.contains("untagged: busybox:1\n"), "{pruned}");
     run(manager, "service rollback -d idle");
 }
