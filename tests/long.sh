@@ -69,6 +69,7 @@ stage_mesh() {
 # (default 100) random faults, updates and moves.
 stage_postgres() {
   tests/postgres_accidents.sh
+  tests/postgres_dump.sh
   tests/postgres.sh
 }
 

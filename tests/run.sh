@@ -141,9 +141,10 @@ need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busyb
   avahi-daemon:avahi-daemon \
   strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
   docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
-  dnsmasq:dnsmasq-base \
+  dnsmasq:dnsmasq-base openvpn:openvpn \
   dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
   iptables-legacy:iptables pyflakes3:pyflakes3 bsdtar:libarchive-tools zstd:zstd
+[ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata
 need_rust
 need_docker_client
 need_node_modules

@@ -13,7 +13,7 @@ cd "$top"
 if [ "${1:-}" != --in-namespace ]; then
   need_root "$0"
   need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static \
-    ssh:openssh-client sshd:openssh-server script:bsdutils pgrep:procps
+    ssh:openssh-client sshd:openssh-server script:bsdutils pgrep:procps buildah:buildah
   [ -n "${DOCKER_CLIENT:-}" ] || need_docker_client
   if [ -z "${SKEP:-}" ]; then
     need_rust
@@ -112,6 +112,20 @@ check_image_stream() {
   say "ok: the daemon's peak memory grew by $growth KiB"
   remote image rm large:1 >/dev/null
 }
+
+# The node has no builder on its PATH.
+check_build() (
+  mkdir "$ssh_dir/built" && cd "$ssh_dir/built"
+  cp /bin/busybox .
+  printf 'FROM scratch\nCOPY busybox /echo\nCMD ["/echo", "built here"]\n' >Dockerfile
+  echo 'services: {app: {build: .}}' >compose.yaml
+  printf '[storage]\ndriver = "vfs"\ngraphroot = "%s"\nrunroot = "%s"\n' "$ssh_dir"/{graph,run} >storage.conf
+  export SKEP_BUILDER=buildah CONTAINERS_STORAGE_CONF=$PWD/storage.conf
+  expect "a missing image is built and sent" "built here" "$(remote compose run -T app </dev/null)"
+  expect "an unchanged build is not sent" "Image built-app:latest is up to date" \
+    "$(remote compose build 2>&1 | tail -n 1)"
+  remote compose down
+)
 
 check_deploy() {
   remote init --advertise-addr 10.9.1.1 >/dev/null
@@ -230,6 +244,7 @@ start_sshd
 
 check_deploy
 check_image_stream
+check_build
 check_exec remote "$SKEP"
 expect "a socket path selects the daemon" demo_app \
   "$("$SKEP" -H "$url$swarm_dir/1/exec/skep.sock" service ls --format '{{.Name}}')"

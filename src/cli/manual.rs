@@ -26,7 +26,7 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 23] = [
+pub(crate) static PAGES: [Page; 25] = [
     page!("install"),
     page!("clusters"),
     page!("backup"),
@@ -37,6 +37,8 @@ pub(crate) static PAGES: [Page; 23] = [
     page!("from-compose"),
     page!("compose-files"),
     page!("stacks"),
+    page!("sidecars"),
+    page!("schedules"),
     page!("secrets"),
     page!("storage"),
     page!("standby"),

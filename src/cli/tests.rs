@@ -153,8 +153,8 @@ const USAGE_CASES: &[(&[&str], &str)] = &[
     ),
     (&["update", "--autolock"], "update --autolock true --"),
     (
-        &["compose", "build"],
-        "skep: 'skep compose build' is a Docker command that skep does not support",
+        &["compose", "watch"],
+        "skep: 'skep compose watch' is a Docker command that skep does not support yet",
     ),
     (
         &["plugin", "--help"],
@@ -296,6 +296,7 @@ fn help_layout_matches_docker() {
           ps          List the tasks of one or more services
           rm          Remove one or more services
           rollback    Revert changes to a service's configuration
+          run         Run a job now, and wait for its result
           scale       Scale one or multiple replicated services
           update      Update a service
 

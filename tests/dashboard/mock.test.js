@@ -66,6 +66,19 @@ test("an unhealthy task and a failed periodic run are problems, but a scheduled 
   await see(page, ".tile", "499 of 500");
 });
 
+test("a scheduled job shows its next run, and is a problem only after a failure", async () => {
+  const service = structuredClone(mock.services[2]);
+  const Runs = { Running: false, Failed: false, Next: new Date(Date.now() + 86_000_000).toISOString() };
+  mock.services[2].JobStatus = { Runs };
+  await see(page, ".service", /shop_db.*Scheduled/);
+  assert.deepEqual(await texts(".problem .name"), ["ci_mail", "pi40"]);
+  Runs.Failed = true;
+  mock.services[2].Warnings = ["the last run failed"];
+  await see(page, ".problem", /Failedshop_db.*The last run failed. Next run in 23 h/);
+  mock.services[2] = service;
+  await see(page, ".tile", "49 of 50");
+});
+
 test("a refresh keeps the scroll position, the focus and the selection", async () => {
   await page.getByRole("button", { name: "Show all 50 nodes" }).click();
   assert.equal(await page.locator(".node").count(), 50);

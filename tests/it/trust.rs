@@ -147,7 +147,7 @@ impl Clocks {
         self.set_secs(n, days * 86_400);
     }
 
-    fn set_secs(&self, n: usize, secs: i64) {
+    pub(crate) fn set_secs(&self, n: usize, secs: i64) {
         // Rename, so that the clock changes atomically.
         let file = &self.files[n];
         let new = file.with_extension("new");

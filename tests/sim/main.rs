@@ -64,6 +64,10 @@ const TESTS: &[Test] = &[
     ("swarm_moves", || {
         runner::run_seeds("swarm_moves", RARE_SCENARIO_SEEDS, swarm::run_with_moves)
     }),
+    ("swarm_groups", || {
+        let (run, required) = (swarm::run_with_groups, swarm::groups::REQUIRED_EVENTS);
+        runner::run_seeds_with_events("swarm_groups", RARE_SCENARIO_SEEDS, run, required)
+    }),
     ("swarm_standbys", || {
         let (run, required) = (swarm::run_with_standbys, swarm::standbys::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_standbys", RARE_SCENARIO_SEEDS, run, required)

@@ -64,9 +64,9 @@ pub(crate) fn command_error(command: &str) -> String {
             "skep has no standalone containers. Use 'skep compose run', or 'skep service create' \
              with '--mode replicated-job' for a command that runs once."
         }
-        Some("build" | "buildx" | "builder" | "image build" | "compose build") => {
-            "skep does not build images. Build on another machine, then push the image to a \
-             registry or copy it with 'docker save' and 'skep image load'."
+        Some("build" | "buildx" | "builder" | "image build") => {
+            "skep does not build images itself. 'skep compose build' calls Docker, Podman or \
+             Buildah, and 'skep image load' takes the output of 'docker save'."
         }
         Some("start") => {
             "A container never starts twice. Use 'skep compose start' or 'skep service update --force'."

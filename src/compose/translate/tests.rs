@@ -309,7 +309,7 @@ fn keys_without_an_effect_get_a_warning() {
     check_diagnostics(
         false,
         &[
-            ("build: .", "2: services.web.build: ignored: skep does not build"),
+            ("build: .", "2: services.web.build: ignored: 'stack deploy' runs"),
             ("logging: {options: {tag: a}}", "2: services.web.logging.options.tag: ignored"),
             ("cpuset: '0'", "2: services.web.cpuset: ignored"),
             ("network_mode: host, ports: [80]", "2: services.web.ports: ignored"),
@@ -328,12 +328,12 @@ fn unsupported_keys_get_an_error_with_a_remedy() {
         true,
         &[
             (
-                "tty: true}\n  app: {build: .",
-                "3: services.app.build: skep does not build images: build it",
+                "tty: true}\n  app: {build: {context: ., platforms: [a/b/c/d]}",
+                "3: services.app.build.platforms",
             ),
             (
                 "network_mode: 'container:vpn'",
-                "2: services.web.network_mode: \"container:vpn\" is not supported",
+                "2: services.web.network_mode: \"container:vpn\" names no service",
             ),
             (
                 "networks: [a] | networks: {a: {driver: macvlan, driver_opts: {parent: eth0}}}",
@@ -341,7 +341,7 @@ fn unsupported_keys_get_an_error_with_a_remedy() {
             ),
             (
                 "networks: {default: {ipv4_address: 10.1.0.5}}",
-                "2: services.web.networks.default.ipv4_address: static",
+                "2: services.web.networks.default.ipv4_address: ",
             ),
             (
                 "networks: [a] | networks: {a: {enable_ipv6: true}}",
@@ -392,4 +392,40 @@ fn executable_files_and_unset_variables_depend_on_the_defaults() {
         assert_eq!(modes, [mode, 0o400, 0o444]);
         assert_eq!(container["Env"], env);
     }
+}
+
+#[test]
+fn the_kill_switch_is_on_for_an_owner_that_may_be_a_vpn() {
+    let tailscale = "image: tailscale/tailscale, cap_add: [net_admin]";
+    for (keys, expected) in [
+        ("image: app", false),
+        ("image: app, cap_add: [NET_ADMIN]", true),
+        ("image: app, privileged: true", true),
+        ("image: app, privileged: true, x-skep: {kill_switch: false}", false),
+        (tailscale, false),
+        (&format!("{tailscale}, environment: [TS_EXTRA_ARGS=--exit-node=home]"), true),
+    ] {
+        let owner = format!("  vpn: {{container_name: tunnel, {keys}}}");
+        let (stack, diagnostics) = run(&(file("network_mode: 'container:tunnel'") + &owner));
+        assert_eq!(diagnostics.errors, []);
+        let field = |name, key| spec(&stack, name)["TaskTemplate"]["ContainerSpec"][key].take();
+        assert_eq!(field("shop_web", "NetworkMode"), "service:shop_vpn");
+        assert_eq!(field("shop_vpn", "KillSwitch") == true, expected, "{keys}");
+    }
+}
+
+#[test]
+fn each_build_value_stays_one_argument() {
+    let keys = "build: {context: --help, dockerfile: ../A b, target: -x, args: [A=1 --pull, TOKEN, UNSET], \
+                secrets: [{source: key, target: id}]} | secrets: {key: {file: key.txt}}";
+    let build = run_with(&file(keys), Defaults::Compose).0.services.remove(0).build.unwrap();
+    assert_eq!(build.context, "/srv/shop/--help");
+    let flags = [
+        "--file=/srv/shop/--help/../A b",
+        "--target=-x",
+        "--build-arg=A=1 --pull",
+        "--build-arg=TOKEN=from a variable",
+        "--secret=id=id,src=/srv/shop/key.txt",
+    ];
+    assert_eq!(build.flags, flags);
 }

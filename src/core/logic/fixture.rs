@@ -23,7 +23,7 @@ use crate::model::security::join_token::RootDigest;
 use crate::model::security::validity::CERTIFICATE_LIFETIME;
 use crate::model::service::{
     ContainerSpec, EndpointSpec, Labels, Mode, Mount, MountKind, OnDisconnect, Placement, Port,
-    Protocol, PublishMode, Resources, RestartPolicy, Service, ServiceSpec, TaskSpec,
+    Protocol, PublishMode, Resources, RestartPolicy, Schedule, Service, ServiceSpec, TaskSpec,
 };
 use crate::model::task::{Task, TaskState};
 
@@ -186,4 +186,11 @@ pub(crate) fn trust() -> ClusterTrust {
 pub(crate) fn trust_record(trust: ClusterTrust) -> TrustRecord {
     let root = RootDigest([trust.roots[0][0]; 32]);
     TrustRecord::new(StoredTrust { trust, version: 1, updated: Wall(0) }, root, Wall(0), Wall(0))
+}
+
+/// A schedule in UTC.
+#[must_use]
+pub(crate) fn schedule(expression: &str) -> Option<Box<Schedule>> {
+    let (expression, zone_rule) = (expression.to_owned(), "UTC0".to_owned());
+    Some(Box::new(Schedule { expression, zone: String::new(), zone_rule }))
 }

@@ -154,7 +154,11 @@ fn task_spec() -> TaskSpec {
             platforms: vec![platform()],
         },
         log: Some(LogDriver { name: "local".to_owned(), options: labels("10m") }),
-        networks: vec![NetworkAttachment { network: NetworkId::new(3), aliases: strings(&["db"]) }],
+        networks: vec![NetworkAttachment {
+            address: None,
+            network: NetworkId::new(3),
+            aliases: strings(&["db"]),
+        }],
         force_update: 9,
         on_disconnect: OnDisconnect::Stop,
     }
@@ -268,7 +272,7 @@ pub fn service() -> Service {
         spec_version: 299,
         ports: vec![port(PublishMode::Ingress)],
         update_status: Some(update),
-        job: Some(JobStatus { iteration: 6, last_execution: Wall(4) }),
+        job: Some(JobStatus { runs: Default::default(), iteration: 6, last_execution: Wall(4) }),
         vips: vec![address()],
     }
 }

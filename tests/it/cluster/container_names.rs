@@ -25,6 +25,12 @@ pub(super) fn start(roles: &[&str]) -> Cluster {
 
 /// Runs `command` on the first node, with a file that has `services`. `ON_n` places one on node n.
 pub(super) fn run(cluster: &Cluster, command: &str, services: &str) -> CommandOutput {
+    let output = try_run(cluster, command, services);
+    assert_eq!(output.code, 0, "{output:?}");
+    output
+}
+
+pub(super) fn try_run(cluster: &Cluster, command: &str, services: &str) -> CommandOutput {
     let mut text = format!("{BASE}{services}");
     for n in 0..cluster.nodes.len() {
         let placement =
@@ -34,12 +40,18 @@ pub(super) fn run(cluster: &Cluster, command: &str, services: &str) -> CommandOu
     let file = cluster.nodes[0].dir.join("compose.yaml");
     std::fs::write(&file, text).unwrap();
     let args = command.split(' ').map(|it| if it == "FILE" { file.to_str().unwrap() } else { it });
-    let output = cluster.nodes[0].skep(&args.collect::<Vec<_>>());
-    assert_eq!(output.code, 0, "{output:?}");
-    output
+    cluster.nodes[0].skep(&args.collect::<Vec<_>>())
 }
 
-fn inspect(node: &Node, name: &str, field: &str) -> String {
+/// Repeats a script in a container until its output contains `text`, and returns that output.
+pub(super) fn wait_output(node: &Node, container: &str, script: &str, text: &str) -> String {
+    node.wait(&format!("{script:?} prints {text:?} in {container}"), || {
+        let output = node.skep(&["exec", container, "sh", "-c", script]);
+        (output.code == 0 && output.out.contains(text)).then_some(output.out)
+    })
+}
+
+pub(super) fn inspect(node: &Node, name: &str, field: &str) -> String {
     node.ok(&["container", "inspect", "-f", &format!("{{{{{field}}}}}"), name])
 }
 

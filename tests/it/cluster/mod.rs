@@ -1,7 +1,11 @@
 //! Multi-node tests, with daemons in separate network namespaces on one bridge.
 
+mod builds;
 mod faults;
+mod fixed_addresses;
 mod history;
+mod schedules;
+mod sidecars;
 mod walkthrough;
 
 use std::process::Command;

@@ -40,6 +40,7 @@ impl World {
             && self.machines.iter().all(|it| it.has_session() && it.synced_since.is_some())
             && self.reference.store.services().all(|service| self.is_service_converged(service))
             && self.no_orphan_runs()
+            && self.groups_are_together()
             && self.no_unhealthy_task_serves()
             && self.files_are_delivered()
     }
@@ -73,6 +74,10 @@ impl World {
         if service.spec.stopped {
             let mut tasks = self.reference.store.tasks_of_service(service.id);
             return tasks.all(|task| task.status.state.is_terminal());
+        }
+        // A wrong clock may have put the next run beyond the end of the simulation.
+        if service.runs().is_some() {
+            return service.awaits_schedule();
         }
         let image = service.spec.task.container.image.as_str();
         let completes = service.spec.mode.is_job() && image.starts_with("exit-0-");
@@ -199,6 +204,9 @@ impl World {
         let service_addresses = vip.map_or_else(|| tasks.clone(), |vip| [vip].into());
         self.machines.iter().filter(|it| it.runtime.running().any(|(_, task)| on(task))).all(|it| {
             let vip_routes_match = vip.is_none_or(|vip| {
+                if let Some(OverlayRoute::Task { task, node, .. }) = it.table.overlay(&OverlayKey::Task(vip)) {
+                    return serving == [(*task, node.unwrap_or(it.id))].into();
+                }
                 let found = it.table.overlay(&OverlayKey::Service(vip));
                 let Some(OverlayRoute::Service { backends, .. }) = found else { return false };
                 let backend_nodes = backends.iter().map(|to| (to.task, to.node.unwrap_or(it.id)));

@@ -13,6 +13,7 @@ mod discovery;
 mod events;
 pub(crate) mod fail_points;
 mod files;
+pub(crate) mod groups;
 mod joins;
 mod local_state;
 mod machine;
@@ -221,6 +222,8 @@ pub(crate) struct World {
     last_serial: u64,
     data_history: data_history::DataHistory,
     accidents: accidents::Accidents,
+    /// The first task that has started in each run of a scheduled job.
+    started_runs: BTreeMap<(skep::base::id::ServiceId, u64), TaskId>,
 }
 
 /// Optional scenario features.
@@ -236,6 +239,8 @@ struct Scenario {
     moves: bool,
     /// Volumes have standby copies.
     standbys: bool,
+    /// Services share a network, and a job has a schedule.
+    groups: bool,
     /// Services have secrets, configs and registry credentials.
     files: bool,
     /// The CA is rotated often, by leaders whose clocks differ.
@@ -304,6 +309,23 @@ pub(crate) fn run_with_accidents(options: &RunOptions) -> RunStats {
     run_with(options, Scenario { quorum_loss, store_accident, ..base })
 }
 
+/// Like [`run`], with a sidecar group and a scheduled job.
+pub(crate) fn run_with_groups(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario { groups: true, volumes: true, moves: true, ..Scenario::default() })
+}
+
+impl Scenario {
+    fn fault_phase(self) -> Span {
+        let factor = match self {
+            Self { standbys: true, .. } | Self { groups: true, .. } => STANDBY_PHASE_FACTOR,
+            Self { accidents: true, .. } => ACCIDENT_PHASE_FACTOR,
+            Self { rebalance: true, .. } => REBALANCE_PHASE_FACTOR,
+            _ => 1,
+        };
+        Span(FAULT_PHASE.0 * factor)
+    }
+}
+
 fn run_with(options: &RunOptions, scenario: Scenario) -> RunStats {
     let mut world = World::new(options, scenario);
     world.run();
@@ -328,9 +350,7 @@ impl World {
         let fsync = [Span(300), Span::from_millis(5), Span::from_millis(20), Span::from_millis(60)]
             [usize::try_from(rng.below(4)).unwrap()];
         let times = if scenario.rebalance { REBALANCE_PHASE_FACTOR } else { 1 };
-        let length = if scenario.accidents { ACCIDENT_PHASE_FACTOR } else { times };
-        let length = if scenario.standbys { STANDBY_PHASE_FACTOR } else { length };
-        let (from, to) = (Span::from_secs(3), Span(FAULT_PHASE.0 * length));
+        let (from, to) = (Span::from_secs(3), scenario.fault_phase());
         let faults = rng.below(40) * times;
         let plan_config =
             PlanConfig { managers, hosts: machines, points: FAIL_POINTS, from, to, faults };
@@ -378,6 +398,7 @@ impl World {
             last_serial: 0,
             data_history: data_history::DataHistory::default(),
             accidents: accidents::Accidents::default(),
+            started_runs: BTreeMap::new(),
         };
         world.start();
         world

@@ -194,6 +194,7 @@ impl ReferenceState {
                 }
                 Effect::Put(Stored::Service(service)) => {
                     self.invariant_no_port_or_vip_twice(service);
+                    super::groups::invariant_a_due_time_starts_one_run(service, &before);
                     self.invariant_a_healthy_cluster_holds_no_service(service);
                 }
                 Effect::Remove(ObjectId::Task(id)) => {
@@ -268,7 +269,7 @@ impl ReferenceState {
     fn invariant_addresses_are_unique(&self, task: &Task, before: &Store) {
         // An entry is atomic, and a merge may write a task several times.
         let task = self.store.task(task.id).map_or(task, AsRef::as_ref);
-        for lease in &task.addresses {
+        for lease in task.addresses.iter().filter(|it| !task.borrows(it)) {
             let (network, address) = (lease.network, lease.address);
             if let Some(Lease::Task(other)) = before.lease(network, address)
                 && other != task.id
@@ -343,9 +344,9 @@ impl ReferenceState {
             assert_ne!(other.spec.name, service.spec.name, "invariant_names_are_unique");
         }
         for vip in &service.vips {
-            let lease = self.store.lease(vip.network, vip.address);
-            let task = matches!(lease, Some(Lease::Task(_)));
-            assert!(!task, "invariant_no_vip_is_a_tasks_address: {vip:?} {lease:?}");
+            let mut holders = self.store.tasks().filter(|it| it.addresses.contains(vip));
+            let other = holders.find(|it| it.service != service.id || !it.borrows(vip));
+            assert!(other.is_none(), "invariant_no_vip_is_a_tasks_address: {vip:?} {other:?}");
         }
     }
 

@@ -42,16 +42,17 @@ impl World {
         }
         let (all, now) = (&running.all, self.now);
         running.since.retain(|at, _| all.contains_key(at));
-        for at in all.keys() {
-            running.since.entry(*at).or_insert(now);
-        }
+        let started = all.iter().filter(|it| !running.since.contains_key(it.0));
+        let started: Vec<_> = started.map(|(at, task)| (*at, task.clone())).collect();
+        running.since.extend(started.iter().map(|it| (it.0, now)));
         running.changes += 1;
+        started.iter().for_each(|it| self.check_group_start(&it.1));
         self.invariant_no_two_containers_share_an_address();
         self.check_volumes(machine);
     }
 
     fn invariant_no_two_containers_share_an_address(&self) {
-        let mut taken: BTreeMap<(u128, u32), TaskId> = BTreeMap::new();
+        let mut taken: BTreeMap<_, TaskId> = BTreeMap::new();
         for ((id, machine), task) in &self.running.all {
             // A removed or replaced node may still run stale containers.
             let node = self.machines[*machine].id;
@@ -59,8 +60,10 @@ impl World {
             if self.reference.store.node(node).is_none() || is_stale {
                 continue;
             }
-            for Address { network, address } in &task.addresses {
-                let other = taken.insert((network.0.0, u32::from(*address)), *id);
+            for lease @ Address { network, address } in &task.addresses {
+                // A partitioned node keeps its task, and that task's fixed address.
+                let host = task.borrows(lease).then_some(*machine);
+                let other = taken.insert((*network, *address, host), *id);
                 assert!(
                     other.is_none(),
                     "invariant_no_two_containers_share_an_address: {address} {other:?} {id}"

@@ -125,7 +125,8 @@ impl SimRuntime {
             chain_index: prepare.chain_index,
             fence: prepare.fence,
         };
-        let addresses: Vec<_> = record.task.addresses.clone();
+        let addresses: Vec<_> =
+            record.task.addresses.iter().copied().filter(|it| !record.task.borrows(it)).collect();
         let check = HealthCheck::resolve(record.task.spec.container.health.as_ref(), None);
         let no_image = record.task.spec.container.image == "noimage";
         let duplicate = self.task_dirs.iter().find(|(other, dir)| {

@@ -63,6 +63,9 @@ impl World {
         if self.scenario.standbys {
             return self.standby_command();
         }
+        if self.scenario.groups {
+            return self.group_command();
+        }
         if self.scenario.rotations {
             return self.rotation_command();
         }
@@ -242,7 +245,7 @@ impl World {
         self.pick(&nodes)
     }
 
-    fn update_node(&mut self) -> Option<Command> {
+    pub(super) fn update_node(&mut self) -> Option<Command> {
         let node = self.random_node()?;
         let availability = [Availability::Active, Availability::Pause, Availability::Drain]
             [usize::try_from(self.rng.below(3)).unwrap()];
@@ -285,7 +288,7 @@ impl World {
     }
 
     /// User-created networks.
-    fn networks(&self) -> Vec<NetworkId> {
+    pub(super) fn networks(&self) -> Vec<NetworkId> {
         let all = self.reference.store.networks();
         all.filter(|it| it.name.starts_with('n')).map(|it| it.id).collect()
     }
@@ -294,7 +297,8 @@ impl World {
     fn attached(&self) -> Vec<NetworkAttachment> {
         let networks = self.networks();
         let at = usize::try_from(self.requests).unwrap() % (networks.len() + 1);
-        let attach = |id: &NetworkId| NetworkAttachment { network: *id, aliases: Vec::new() };
+        let attach =
+            |id: &NetworkId| NetworkAttachment { address: None, network: *id, aliases: Vec::new() };
         networks.get(at).map(attach).into_iter().collect()
     }
 

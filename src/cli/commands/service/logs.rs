@@ -190,7 +190,8 @@ pub(in crate::cli) fn parse_time(
     if number && text.parse::<f64>().is_ok() {
         return Ok(text.to_owned());
     }
-    if let Ok(time) = text.parse::<DateTime>().and_then(|time| time.to_zoned(local_zone())) {
+    if let Ok(time) = text.parse::<DateTime>().and_then(|time| time.to_zoned_datetime(local_zone()))
+    {
         return Ok(format_seconds(time.timestamp().as_nanosecond()));
     }
     Err(plain(format!(

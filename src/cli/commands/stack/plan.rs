@@ -88,9 +88,7 @@ impl Plan {
         order::check_ports(&mut services, &retained, &mut diagnostics);
         super::standbys::check(&services, &cluster, &mut diagnostics);
         let services = order::sort(services, &mut diagnostics);
-        notes.extend(
-            services.iter().flat_map(|it| [digest_note(it), kill_switch_note(it)]).flatten(),
-        );
+        notes.extend(services.iter().flat_map(service_notes));
         notes.extend(orphans.iter().filter(|_| !options.prune).map(keeping_note));
         if is_compose {
             use_compose_flags(&mut diagnostics, &mut notes);
@@ -237,6 +235,10 @@ fn replace(
         service.desired.origin.error(diagnostics, message);
     }
     Some(Removal::of_service(&old))
+}
+
+fn service_notes(service: &ServicePlan) -> impl Iterator<Item = String> {
+    digest_note(service).into_iter().chain(kill_switch_note(service))
 }
 
 fn kill_switch_note(service: &ServicePlan) -> Option<String> {

@@ -69,7 +69,7 @@ fn local(id: u8, serving: bool, ports: &[u16], attached: bool) -> LocalTask {
     let address = |network, third| Address { network, address: [10, 0, third, id].into() };
     task.addresses = vec![address(INGRESS, 0), address(NET, 1)];
     let aliases = vec!["known".to_owned()];
-    task.spec.networks = vec![NetworkAttachment { network: NET, aliases }];
+    task.spec.networks = vec![NetworkAttachment { address: None, network: NET, aliases }];
     LocalTask {
         advertised_id: task.id,
         has_external_access: true,

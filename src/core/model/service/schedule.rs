@@ -1,7 +1,7 @@
 //! When a scheduled job is due, and the state of its runs.
 
 use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
@@ -59,13 +59,14 @@ impl Schedule {
     #[must_use]
     pub fn next_after(&self, time: Wall) -> Option<Wall> {
         let time = Timestamp::from_second(i64::try_from(time.0 / 1_000_000).ok()?).ok()?;
-        let local = time.to_zoned(TimeZone::posix(&self.zone_rule).ok()?);
+        let local = time.to_zoned_datetime(TimeZone::posix(&self.zone_rule).ok()?);
         let next = self.cron().ok()?.find_next_occurrence(&local, false).ok()?;
         u64::try_from(next.timestamp().as_microsecond()).ok().map(Wall)
     }
 
     fn cron(&self) -> Result<Cron, String> {
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
+        let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
         parser.build().parse(&self.expression).map_err(|error| error.to_string())
     }
 }

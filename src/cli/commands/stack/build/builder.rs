@@ -11,6 +11,7 @@ use crate::model::image::platform::Platform;
 
 /// The variable that chooses the builder.
 const VARIABLE: &str = "SKEP_BUILDER";
+const NO_CACHE: &str = "--no-cache";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Builder {
@@ -97,7 +98,26 @@ impl Builder {
         if !status.success() {
             return Err(self.failed(&format!("{status}{}", emulation_hint(platform))));
         }
-        Ok(std::fs::read_to_string(&id_file).map_err(file_error(&id_file))?.trim().to_owned())
+        let id = std::fs::read_to_string(&id_file).map_err(file_error(&id_file))?.trim().to_owned();
+        if build.flags.iter().any(|it| it == NO_CACHE)
+            || !self.has_other_architecture(&id, platform)
+        {
+            return Ok(id);
+        }
+        // Older builders ignore the platform when they look up a step after `FROM scratch`.
+        let mut uncached = build.clone();
+        uncached.flags.push(NO_CACHE.to_owned());
+        self.build(&uncached, tag, platform, directory)
+    }
+
+    fn has_other_architecture(self, id: &str, platform: &Platform) -> bool {
+        let format =
+            if self == Self::Buildah { "{{.OCIv1.Architecture}}" } else { "{{.Architecture}}" };
+        let output =
+            self.command().args(["inspect", "--type=image", "--format", format, id]).output();
+        output.is_ok_and(|it| {
+            it.status.success() && it.stdout.trim_ascii() != platform.architecture.as_bytes()
+        })
     }
 
     /// Passes the image to `read` in the format of `docker save`.

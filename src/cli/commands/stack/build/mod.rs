@@ -150,16 +150,14 @@ fn build_and_load(
     let (image, mut layout) = (tag(service), Layout::create()?);
     let ids = platforms.iter().map(|it| builder.build(build, &image, it, layout.directory()));
     let ids: Vec<String> = ids.collect::<Result<_, _>>()?;
-    let local: ImageInspect = match ctx.client.get(&format!("/images/{}/json", encode(&image))) {
-        Err(error) if error.is_not_found() => ImageInspect::default(),
-        found => found?,
+    let inspect = |name: &str| match ctx.client.get(&format!("/images/{}/json", encode(name))) {
+        Err(error) if error.is_not_found() => Ok(ImageInspect::default()),
+        found => found,
     };
     // Another manager may have a newer image under the tag.
-    let chosen = check(&ctx.client, service)?.spec;
-    let digest = image_of(&chosen).split_once('@').map(|it| it.1);
-    let is_chosen =
-        local.repo_digests.iter().any(|it| digest.is_some_and(|digest| it.ends_with(digest)));
-    if is_chosen && local.config.labels.get(LABEL_BUILD) == Some(&ids.join(",")) {
+    let (local, chosen) =
+        (inspect(&image)?, inspect(image_of(&check(&ctx.client, service)?.spec))?);
+    if chosen.config.labels.get(LABEL_BUILD) == Some(&ids.join(",")) {
         return ctx.print_line(&format!("Image {image} is up to date"));
     }
     // A deploy never goes back to an older image, but a build from the cache has its old date.

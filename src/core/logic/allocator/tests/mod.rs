@@ -101,7 +101,8 @@ fn primary_network_depends_on_published_ports() {
 fn a_task_has_an_address_on_each_of_its_networks() {
     let object = |id, name| Object::Network(Box::new(fixture::network(id, name, 29)));
     let store = fixture::store(vec![object(1, INGRESS), object(2, GWBRIDGE), object(3, "a")]);
-    let attach = |id| NetworkAttachment { network: NetworkId::new(id), aliases: Vec::new() };
+    let attach =
+        |id| NetworkAttachment { address: None, network: NetworkId::new(id), aliases: Vec::new() };
     let mut picker = AddressPicker::default();
     let mut allocate = |ports: Vec<Port>, networks: &[u128]| {
         let mut task = fixture::task(1, 1);
@@ -127,7 +128,8 @@ fn a_task_has_an_address_on_each_of_its_networks() {
 fn service_gets_a_vip_per_network_unless_dnsrr() {
     let object = |id, name| Object::Network(Box::new(fixture::network(id, name, 29)));
     let store = fixture::store(vec![object(1, INGRESS), object(3, "a"), object(4, "b")]);
-    let attach = |id| NetworkAttachment { network: NetworkId::new(id), aliases: Vec::new() };
+    let attach =
+        |id| NetworkAttachment { address: None, network: NetworkId::new(id), aliases: Vec::new() };
     let mut service = fixture::service(1, "web");
     service.ports = vec![ingress(80, 80)];
     let mut picker = AddressPicker::default();
@@ -268,8 +270,11 @@ fn internal_only_task_gets_no_outbound_address() {
         (vec![ingress(80, 80)], &[3], &[1, 3]),
         (vec![], &[], &[2]),
     ] {
-        let attach =
-            |id: &u128| NetworkAttachment { network: NetworkId::new(*id), aliases: vec![] };
+        let attach = |id: &u128| NetworkAttachment {
+            address: None,
+            network: NetworkId::new(*id),
+            aliases: vec![],
+        };
         let mut task = fixture::task(1, 1);
         task.ports = ports;
         task.spec.networks = networks.iter().map(attach).collect();

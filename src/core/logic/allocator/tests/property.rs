@@ -135,7 +135,7 @@ impl Harness {
     }
 
     fn leased(&self, network: u128) -> impl Iterator<Item = Ipv4Addr> {
-        self.store.leases_from(NetworkId::new(network), Ipv4Addr::UNSPECIFIED)
+        self.store.leases_from(NetworkId::new(network), Ipv4Addr::UNSPECIFIED).map(|it| it.0)
     }
 
     /// Reconciles all services until nothing changes.
@@ -196,6 +196,7 @@ impl Harness {
                 spec.task.networks = networks
                     .into_iter()
                     .map(|id| NetworkAttachment {
+                        address: None,
                         network: NetworkId::new(id),
                         aliases: Vec::new(),
                     })

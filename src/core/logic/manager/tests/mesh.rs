@@ -137,7 +137,8 @@ fn random_change(rng: &mut Rng) -> Change {
             let mut service = fixture::service(1 + id % 6, &format!("s{}", 1 + id % 6));
             let network = NetworkId::new(3 + (1 + id % 6) % 3);
             let aliases = vec![format!("alias{node_id}")];
-            service.spec.task.networks = vec![NetworkAttachment { network, aliases }];
+            service.spec.task.networks =
+                vec![NetworkAttachment { address: None, network, aliases }];
             if pick(2) == 0 {
                 service.ports = vec![fixture::port(8_080, PublishMode::Ingress)];
             }

@@ -99,7 +99,7 @@ fn network_spec(name: &str) -> NetworkSpec {
 
 fn service_on_network(name: &str, network: NetworkId) -> ServiceSpec {
     let mut spec = fixture::spec(name, "image", 1);
-    spec.task.networks = vec![NetworkAttachment { network, aliases: Vec::new() }];
+    spec.task.networks = vec![NetworkAttachment { address: None, network, aliases: Vec::new() }];
     spec
 }
 

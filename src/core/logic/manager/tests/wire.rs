@@ -12,7 +12,7 @@ use crate::base::collections::BTreeSet;
 use crate::base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
-use crate::base::time::Span;
+use crate::base::time::{Span, Wall};
 use crate::logic::codec::{self, CodecError};
 use crate::logic::fixture;
 use crate::logic::manager::io::{
@@ -30,6 +30,7 @@ use crate::model::node::{Node, Role};
 use crate::model::object::Object;
 use crate::model::protocol::delivery::{Content, Delivery, Key};
 use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
+use crate::model::service::sharing::{Share, Sharing};
 use crate::model::service::{ContainerOptions, LocalNetwork};
 use crate::model::standby::{self, Copied, Freshness, Goal, Settings, Standby, StandbyCommand};
 use crate::model::task::{Task, TaskState, TaskStatus};
@@ -564,6 +565,24 @@ fn level_9_messages() {
     assert_eq!(wire::encode_assignments(&sent, 8), refused);
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
     expect_file!["../../../../../tests/data/wire/messages-level-9.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_10_messages() {
+    let mut golden = Golden::new(10);
+    let mut service = sample::service();
+    service.spec.schedule = fixture::schedule("30 3 * * *");
+    let runs = &mut service.job.get_or_insert_default().runs;
+    (runs.handled_until, runs.has_failed, runs.last_success) = (Wall(300), true, Some(Wall(200)));
+    service.spec.task.networks[0].address = Some([10, 0, 1, 53].into());
+    let pid = Share::parse("service:vpn").unwrap();
+    service.spec.task.container.options.sharing =
+        Sharing { network: Share::Owner, pid, ipc: Share::None, kill_switch: true };
+    let entry = sample::entry(vec![Object::Service(Box::new(service)); 2]);
+    let refused = Err(CodecError::Wire(WireError::Level { needed: 10, supported: 9 }));
+    assert_eq!(codec::encode_entry(&entry, 9), refused);
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../../tests/data/wire/messages-level-10.txt"].assert_eq(&golden.text);
 }
 
 #[test]

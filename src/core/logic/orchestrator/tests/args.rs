@@ -72,6 +72,7 @@ pub(super) fn apply_options(spec: &mut ServiceSpec, text: &str) {
                     total: number(total),
                 };
             }
+            "schedule" => spec.schedule = fixture::schedule(value),
             "disconnect" => spec.task.on_disconnect = OnDisconnect::Stop,
             "condition" if value == "none" => restart.condition = RestartCondition::None,
             "condition" => restart.condition = RestartCondition::OnFailure,
@@ -107,8 +108,11 @@ pub(super) fn apply_options(spec: &mut ServiceSpec, text: &str) {
             "volume" => spec.task.container.mounts = value.split(',').map(parse_volume).collect(),
             "memory" => spec.task.resources.reserve_memory_bytes = number(),
             "network" => {
-                let attach =
-                    |id| NetworkAttachment { network: NetworkId::new(id), aliases: Vec::new() };
+                let attach = |id| NetworkAttachment {
+                    address: None,
+                    network: NetworkId::new(id),
+                    aliases: Vec::new(),
+                };
                 spec.task.networks = value.parse().ok().map(attach).into_iter().collect();
             }
             _ => panic!("unknown key {key}"),

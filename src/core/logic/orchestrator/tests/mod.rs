@@ -12,7 +12,7 @@
 //!         parallelism=1 wait=5 monitor=5 action=pause|continue|rollback ratio=50 (%) order=start-first
 //!         back=pause|continue (action of a rollback) constraint=a==b max=1 arch=A memory=N gpu=N device=PATH port=N (of the node)
 //!         volume=NAME[:ro|:unpinned|:shareable|:nfs][,NAME…]
-//!         job=2/5 (concurrent/total) mode=global-job disconnect=stop network=N|none
+//!         job=2/5 (concurrent/total) mode=global-job disconnect=stop network=N|none schedule=@hourly
 //! adopt N failed running (task N failed and its successor, made by its worker, runs)
 //! move N (to a better node)
 //! rollback | remove | forget (what is held in memory) | clock SECONDS (wall clock, ahead or back)
@@ -35,8 +35,8 @@ use expect_test::expect_file;
 
 use self::args::{apply_options, parse_seconds, parse_state};
 use super::{
-    RestartChain, ServiceState, Transaction, adopt, final_status, jobs, move_task, orphan_all,
-    reconcile, remove_all, status,
+    RestartChain, ServiceState, Transaction, adopt, final_status, job_status, move_task,
+    orphan_all, reconcile, remove_all, status,
 };
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
@@ -179,6 +179,22 @@ impl Harness {
         for change in changes {
             match change {
                 Change::Put(Object::Task(task)) => tasks.push(task),
+                Change::Put(Object::Service(service)) if service.runs().is_some() => {
+                    let (job, next) = (service.job.unwrap(), service.next_run().unwrap());
+                    let flags = [
+                        ("running", job.runs.is_running),
+                        ("overdue", job.runs.is_overdue),
+                        ("failed", job.runs.has_failed),
+                    ];
+                    let flags: Vec<_> = flags.iter().filter(|it| it.1).map(|it| it.0).collect();
+                    writeln!(
+                        self.output,
+                        "run {} [{}], next {next}",
+                        job.iteration,
+                        flags.join(" ")
+                    )
+                    .unwrap();
+                }
                 Change::Put(Object::Service(service)) => {
                     let Some(status) = &service.update_status else {
                         writeln!(self.output, "{} virtual addresses", service.vips.len()).unwrap();
@@ -224,7 +240,8 @@ impl Harness {
             service.spec_version = index;
             apply_options(&mut service.spec, text);
             service.ports.clone_from(&service.spec.endpoint.ports);
-            service.job = jobs::next_run(service.spec.mode, None, self.now().wall);
+            service.job =
+                job_status(&self.store, None, &service.spec, false, self.now().wall).unwrap();
             return self.put(Object::Service(Box::new(service)));
         };
         let mut service = old.as_ref().clone();
@@ -236,7 +253,14 @@ impl Harness {
         }
         if service.spec.mode.is_job() {
             service.spec_version = index;
-            service.job = jobs::next_run(service.spec.mode, service.job, self.now().wall);
+            service.job = job_status(
+                &self.store,
+                self.store.service(SERVICE).map(AsRef::as_ref),
+                &service.spec,
+                false,
+                self.now().wall,
+            )
+            .unwrap();
         }
         service.previous_spec = Some(Box::new(old.clone()));
         service.update_status = None;
@@ -330,6 +354,7 @@ impl Harness {
             }
             let mut task = task.as_ref().clone();
             task.status = final_status(&task, status(state, now, "reported"));
+            task.status.exit_code = (state == TaskState::Complete).then_some(0);
             if state.is_terminal() && !keeps_addresses {
                 task.addresses.clear();
             }
@@ -545,6 +570,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollback, rollout, scale, update_health,
+    adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollback, rollout, scale, schedule, update_health,
     update_nodes, handover, unplaced, update_failed, volumes, volumes_scale, volumes_shared
 }

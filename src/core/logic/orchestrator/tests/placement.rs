@@ -145,7 +145,8 @@ fn a_writer_joins_the_service_that_reads_its_volume() {
 fn a_service_on_a_network_has_a_virtual_address_and_its_tasks_one_each() {
     let mut harness = Harness::new(|service| {
         let network = NetworkId::new(2);
-        service.spec.task.networks = vec![NetworkAttachment { network, aliases: Vec::new() }];
+        service.spec.task.networks =
+            vec![NetworkAttachment { address: None, network, aliases: Vec::new() }];
         service.spec.mode = Mode::Replicated { replicas: 2 };
     });
     let service = harness.store.service(SERVICE).unwrap();
@@ -167,7 +168,8 @@ fn a_service_on_a_network_has_a_virtual_address_and_its_tasks_one_each() {
 fn a_task_waits_in_new_until_its_service_has_its_address() {
     let harness = Harness::new(|service| {
         let network = NetworkId::new(9);
-        service.spec.task.networks = vec![NetworkAttachment { network, aliases: Vec::new() }];
+        service.spec.task.networks =
+            vec![NetworkAttachment { address: None, network, aliases: Vec::new() }];
     });
     let task = harness.tasks().next().unwrap();
     assert_eq!((task.status.state, task.node), (TaskState::New, None));

@@ -51,8 +51,11 @@ fn arb_service() -> impl Strategy<Value = Object> {
         |(id, n, network, secret, config, host)| {
             let mut service = fixture::service(id, &name(n));
             let task = &mut service.spec.task;
-            let attach =
-                |id| NetworkAttachment { network: NetworkId::new(id), aliases: Vec::new() };
+            let attach = |id| NetworkAttachment {
+                address: None,
+                network: NetworkId::new(id),
+                aliases: Vec::new(),
+            };
             task.networks.extend(network.map(attach));
             task.container.secrets.extend(secret.map(SecretId::new).map(file));
             task.container.configs.extend(config.map(ConfigId::new).map(file));

@@ -76,7 +76,7 @@ pub(super) fn apply_options(task: &mut Task, text: &str) {
             "hostport" | "open" => task.ports = vec![port(PublishMode::Host)],
             "net" => {
                 let (network, aliases) = (BACKEND_NETWORK, Vec::new());
-                task.spec.networks = vec![NetworkAttachment { network, aliases }];
+                task.spec.networks = vec![NetworkAttachment { address: None, network, aliases }];
                 let address = Ipv4Addr::new(10, 0, 1, value.parse().unwrap());
                 task.addresses.push(Address { network, address });
             }

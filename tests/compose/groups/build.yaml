@@ -1,0 +1,13 @@
+services:
+  app:
+    # Both sides build with one engine, so each has its own tag.
+    image: $REGISTRY/built:$SIDE
+    build:
+      context: source
+      dockerfile: Appfile
+      target: app
+      network: none
+      args: {BASE: $IMAGE, WORD: a b}
+      secrets: [token]
+secrets:
+  token: {file: token}

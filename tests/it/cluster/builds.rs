@@ -1,0 +1,107 @@
+//! Builds with Buildah. `tests/compose.sh` builds with Docker.
+
+use std::fs;
+
+use super::Cluster;
+use super::container_names::{inspect, wait_output};
+use crate::node::{CommandOutput, Node, SKEP};
+
+const DOCKERFILE: &str = r#"
+FROM scratch AS files
+COPY busybox /bin/sh
+COPY busybox /bin/cat
+COPY page /page
+CMD ["/bin/sh", "-c", "sleep 1000"]
+FROM files AS app
+ARG WORD
+RUN --mount=type=secret,id=token echo "$WORD $(cat /run/secrets/token)" >/built
+FROM scratch AS wrong
+"#;
+
+fn write_project(node: &Node, settings: &str) {
+    let source = node.dir.join("my source");
+    fs::create_dir_all(&source).unwrap();
+    fs::copy("/bin/busybox", source.join("busybox")).unwrap();
+    let (dir, mut text) =
+        (node.dir.display(), "secrets: {token: {environment: TOKEN}}\n".to_owned());
+    text += &format!(
+        "services:
+  web:
+    stop_signal: KILL
+    deploy: {{mode: global}}
+    build: {{context: my source, dockerfile: Appfile, secrets: [token], args: {{WORD: a b}}, {settings}}}"
+    );
+    let storage =
+        format!("[storage]\ndriver = 'vfs'\ngraphroot = '{dir}/graph'\nrunroot = '{dir}/run'\n");
+    for (name, text) in [
+        ("compose.yaml", &*text),
+        ("storage.conf", &storage),
+        (".env", "TOKEN=hidden"),
+        ("config.json", "{}"),
+        ("my source/Appfile", DOCKERFILE),
+        ("my source/page", "first"),
+    ] {
+        fs::write(node.dir.join(name), text).unwrap();
+    }
+}
+
+fn compose(node: &Node, line: &str, code: i32) -> String {
+    let mut command = node.command(SKEP);
+    command.args(["compose", "-p", "app"]).args(line.split(' ')).current_dir(&node.dir);
+    command.envs([("SKEP_BUILDER", "buildah"), ("BUILDAH_ISOLATION", "chroot")]);
+    command
+        .env("CONTAINERS_STORAGE_CONF", node.dir.join("storage.conf"))
+        .env("DOCKER_CONFIG", &node.dir);
+    let output = CommandOutput::from_output(command.output().unwrap());
+    assert_eq!(output.code, code, "{line}: {output:?}");
+    output.err
+}
+
+#[test]
+fn only_a_changed_build_is_loaded_and_rolled_out() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let (manager, remote) = (&cluster.nodes[0], format!("app_web.{}", cluster.id(1)));
+    write_project(manager, "target: app");
+    assert!(compose(manager, "up -d --dry-run", 0).contains("Would build image app-web:latest"));
+    assert!(compose(manager, "up -d --no-build", 1).contains("omit --no-build"));
+    compose(manager, "up -d", 0);
+    wait_output(manager, &remote, "cat /built /page", "a b hidden\nfirst");
+    assert_eq!(manager.ok(&["secret", "ls", "-q"]), "");
+    let task = inspect(manager, &remote, ".Id");
+    assert!(!compose(manager, "up -d --pull always", 0).contains("Building"));
+    let unchanged = compose(manager, "up -d --build", 0);
+    assert!(
+        unchanged.contains("Image app-web:latest is up to date") && !unchanged.contains("Loaded"),
+        "{unchanged}"
+    );
+    assert_eq!(inspect(manager, &remote, ".Id"), task);
+    // The second change returns to an older image in the builder's cache.
+    for page in ["second", "first"] {
+        fs::write(manager.dir.join("my source/page"), page).unwrap();
+        compose(manager, "build", 0);
+        compose(manager, "up -d", 0);
+        wait_output(manager, &remote, "cat /page", page);
+    }
+}
+
+#[test]
+fn platforms_form_one_image_and_errors_say_what_to_install() {
+    let node = Node::swarm();
+    write_project(&node, "target: files, platforms: [linux/amd64, linux/arm64]");
+    compose(&node, "up -d", 0);
+    let platforms =
+        node.api("/services/app_web")["Spec"]["TaskTemplate"]["Placement"]["Platforms"].to_string();
+    assert!(platforms.contains("amd64") && platforms.contains("arm64"), "{platforms}");
+
+    // No emulator has this name, and the kernel cannot run this shell.
+    write_project(&node, "target: app, platforms: [linux/mips64le]");
+    fs::write(node.dir.join("my source/busybox"), b"\x7fELF").unwrap();
+    assert!(compose(&node, "build", 1).contains("qemu-user-static"));
+    let mut command = node.command("env");
+    command
+        .args(["PATH=/nonexistent", SKEP, "compose", "-p", "app", "build"])
+        .current_dir(&node.dir);
+    assert!(
+        CommandOutput::from_output(command.output().unwrap()).err.contains("apt install buildah")
+    );
+}

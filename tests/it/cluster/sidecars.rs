@@ -1,0 +1,214 @@
+//! Services that share the namespaces of another.
+
+use std::process::{Child, Stdio};
+
+use super::container_names::{UP, inspect, run, start, try_run, wait_output};
+use super::{Cluster, task_nodes};
+use crate::crash_recovery::power_cut;
+use crate::node::{Node, run_checked};
+
+const NAMESPACES: &str = "readlink /proc/self/ns/net; readlink /proc/self/ns/ipc; hostname";
+
+#[test]
+fn shared_namespaces_outlive_their_owner() {
+    let cluster = start(&[]);
+    let node = &cluster.nodes[0];
+    let services = "
+  owner: {<<: *base, restart: always, ports: ['8080:80'], shm_size: 3m}
+  web:
+    <<: *base
+    command: [sh, -c, 'echo page >/dev/shm/index.html; exec httpd -f -h /dev/shm -p $$(hostname -i | cut -d\" \" -f1):80']
+    stop_signal: KILL
+    network_mode: service:owner
+    ipc: service:owner
+  monitor: {<<: *base, pid: 'service:owner', network_mode: 'service:web'}
+  client: {<<: *base}";
+    run(&cluster, UP, services);
+    let (web, namespaces) =
+        (inspect(node, "app_web", ".Id"), wait_output(node, "app_web", NAMESPACES, ""));
+    let assert_shared = || {
+        wait_output(node, "app_owner", NAMESPACES, &namespaces);
+        wait_output(node, "app_owner", "df /dev/shm/index.html", " 3072 ");
+        let processes = wait_output(node, "app_owner", "readlink /proc/self/ns/pid", "pid");
+        wait_output(node, "app_monitor", "readlink /proc/self/ns/pid", &processes);
+        wait_output(node, "app_client", "wget -qO- http://owner http://web", "page\npage");
+        node.wait("the published port", || node.get("127.0.0.1:8080"));
+        assert_eq!(inspect(node, "app_web", ".Id"), web);
+    };
+    assert_shared();
+    node.ok(&["exec", "app_owner", "sh", "-c", "echo '# edited' >>/etc/resolv.conf"]);
+    wait_output(node, "app_monitor", "cat /etc/resolv.conf", "# edited");
+    node.ok(&["kill", "app_owner"]);
+    assert_shared();
+    node.ok(&["service", "update", "-q", "--force", "--update-order", "start-first", "app_owner"]);
+    assert_shared();
+    assert!(
+        run(&cluster, "compose -p app -f FILE run --no-deps web cat /dev/shm/index.html", services)
+            .out
+            .contains("page")
+    );
+    assert!(node.fails(&["service", "scale", "app_owner=2"]).err.contains("one replica"));
+    run(&cluster, "compose -p app down", services);
+    let shared = node.exec_root().join("shared");
+    node.wait("the namespaces are removed", || {
+        shared.read_dir().unwrap().next().is_none().then_some(())
+    });
+}
+
+fn wait_for_group(cluster: &Cluster, n: usize) {
+    let (manager, expected) = (&cluster.nodes[0], [cluster.id(n)]);
+    manager.wait(&format!("the group runs on node {n}"), || {
+        ["app_owner", "app_db", "app_agent"]
+            .iter()
+            .all(|it| task_nodes(manager, it) == expected)
+            .then_some(())
+    });
+    let network = wait_output(manager, "app_owner", "readlink /proc/self/ns/net", "net");
+    wait_output(manager, "app_db", "cat /data/row && readlink /proc/self/ns/net", &network);
+}
+
+#[test]
+fn a_group_follows_the_data_of_a_member() {
+    let mut cluster = start(&["worker", "worker"]);
+    let services = "
+  owner: {<<: *base}
+  db: {<<: *base, network_mode: 'service:owner', volumes: ['data:/data']}
+  agent: {<<: *base, network_mode: 'service:owner', deploy: {placement: {constraints: [node.role==worker]}}}
+volumes: {data: }";
+    let refused =
+        try_run(&cluster, UP, &services.replace("owner: {<<: *base}", "owner: {<<: *base, ON_0}"));
+    assert!(refused.code == 1 && refused.err.contains("no node suits all"), "{refused:?}");
+    run(&cluster, UP, services);
+    let manager = &cluster.nodes[0];
+    wait_output(manager, "app_db", "touch /data/row", "");
+    let (first, second) = if manager.wait_running("app_db", 1)[0]["NodeID"] == cluster.id(1) {
+        (1, 2)
+    } else {
+        (2, 1)
+    };
+    wait_for_group(&cluster, first);
+    assert!(
+        manager
+            .fails(&["volume", "move", "app_data", &cluster.id(0)])
+            .err
+            .contains("cannot run service")
+    );
+    manager.ok(&["volume", "move", "app_data", &cluster.id(second)]);
+    wait_for_group(&cluster, second);
+    manager.ok(&[
+        "volume",
+        "standby",
+        "add",
+        "--max-pause",
+        "20s",
+        "--node",
+        &cluster.id(first),
+        "app_data",
+    ]);
+    power_cut(&mut cluster.nodes[second]);
+    cluster.wait_state(0, second, "down");
+    cluster.nodes[0].ok(&["volume", "promote", "-f", "app_data"]);
+    wait_for_group(&cluster, first);
+}
+
+/// The binds with which a container can run this machine's programs.
+pub(super) fn host_programs() -> Vec<String> {
+    let paths =
+        ["/usr", "/lib", "/lib64"].into_iter().filter(|it| std::path::Path::new(it).exists());
+    paths.map(|it| format!("{it}:{it}:ro")).collect()
+}
+
+/// An OpenVPN server. Its host also has the address 10.9.0.99, and counts the packets for it.
+struct VpnServer(Child);
+
+impl VpnServer {
+    /// Returns the server, and the options that its client needs too.
+    fn start(node: &Node) -> (Self, String) {
+        let key = node.dir.join("key");
+        run_checked(node.command("openvpn").args(["--genkey", "secret"]).arg(&key));
+        run_checked(node.command("ip").args(["address", "add", "10.9.0.99/32", "dev", "lo"]));
+        run_checked(node.command("nft").arg(
+            "add table ip seen; add counter ip seen tunnel; add counter ip seen direct; \
+             add chain ip seen input { type filter hook input priority 0; }; \
+             add rule ip seen input ip daddr 10.9.0.99 iifname tun0 counter name tunnel; \
+             add rule ip seen input ip daddr 10.9.0.99 iifname != tun0 counter name direct",
+        ));
+        let options = format!("--dev tun0 --cipher AES-256-CBC --secret {}", key.display());
+        let mut command = node.command("openvpn");
+        command.args(options.split(' ')).args(["--float", "--ifconfig", "10.9.8.1", "10.9.8.2"]);
+        (Self(command.stdout(Stdio::null()).spawn().unwrap()), options)
+    }
+}
+
+impl Drop for VpnServer {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).unwrap();
+    }
+}
+
+fn packets(node: &Node, counter: &str) -> u64 {
+    let output =
+        run_checked(node.command("nft").args(["-j", "list", "counter", "ip", "seen", counter]));
+    let listing: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    listing["nftables"][1]["counter"]["packets"].as_u64().unwrap()
+}
+
+#[test]
+fn no_packet_of_a_member_bypasses_the_tunnel() {
+    let mut cluster = start(&["worker"]);
+    let (_server, options) = VpnServer::start(&cluster.nodes[0]);
+    let key = options.rsplit(' ').next().unwrap();
+    let mut mounts = host_programs();
+    mounts.push(format!("{key}:{key}:ro"));
+    // The first two commands fail if the previous owner's interface or rule is still there.
+    let services = format!(
+        "
+  vpn:
+    <<: *base
+    command: [/bin/sh, -ec, '/usr/bin/ip tuntap add left mode tun; /usr/bin/ip rule add pref 9 fwmark 7 table 7; sleep 1.5;
+      exec /usr/sbin/openvpn {options} --remote 10.9.0.1 --ifconfig 10.9.8.2 10.9.8.1 --redirect-gateway def1']
+    cap_add: [NET_ADMIN]
+    devices: [/dev/net/tun]
+    dns: [10.9.0.99]
+    volumes: {mounts:?}
+    restart: always
+    x-skep: {{shared_binds: true}}
+    ON_1
+  app:
+    <<: *base
+    command: [sh, -c, 'while sleep 0.05; do ping -qi 0.01 10.9.0.99; done &
+      while sleep 0.2; do nslookup -timeout=1 example.test; nc -w 1 10.9.0.99 80; done']
+    stop_signal: KILL
+    network_mode: service:vpn"
+    );
+    let assert_tunnelled = |cluster: &Cluster, event: &str| {
+        let (server, before) = (&cluster.nodes[0], packets(&cluster.nodes[0], "tunnel"));
+        server.wait(event, || (packets(server, "tunnel") > before + 50).then_some(()));
+        assert_eq!(packets(server, "direct"), 0, "{event}");
+    };
+    assert!(run(&cluster, UP, &services).err.contains("only through its tunnel"));
+    assert_tunnelled(&cluster, "the start");
+    wait_output(&cluster.nodes[0], "app_app", "ping -c1 vpn", "1 packets received");
+    cluster.nodes[0].ok(&["service", "update", "-q", "--force", "app_vpn"]);
+    assert_tunnelled(&cluster, "an update");
+
+    // Without a daemon, the namespace keeps its interface after the tunnel is gone.
+    let pid = inspect(&cluster.nodes[0], "app_vpn", ".State.Pid");
+    cluster.nodes[1].stop_daemon();
+    run_checked(cluster.nodes[1].command("busybox").args(["kill", "-9", &pid]));
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    cluster.nodes[1].start_daemon();
+    assert_tunnelled(&cluster, "a crash");
+
+    power_cut(&mut cluster.nodes[1]);
+    cluster.reattach_interface(1);
+    run_checked(cluster.nodes[0].command("ip").args(["neigh", "flush", "all"]));
+    cluster.nodes[1].start_daemon();
+    assert_tunnelled(&cluster, "a reboot");
+
+    run(&cluster, UP, &services.replace("{shared_binds", "{kill_switch: false, shared_binds"));
+    let server = &cluster.nodes[0];
+    server.wait("a leak without the kill switch", || (packets(server, "direct") > 0).then_some(()));
+    run(&cluster, "compose -p app down", &services);
+    run_checked(server.command("nft").arg("delete table ip seen"));
+}
