@@ -27,7 +27,7 @@ mod normalise;
 mod paths;
 mod ports;
 mod reader;
-mod scalar;
+pub(super) mod scalar;
 mod schema;
 mod session;
 mod short;

@@ -16,10 +16,14 @@ fn expected(value: Option<Value>, form: &str) -> Parsed {
 }
 
 pub(super) fn boolean(text: &str, _: &Node) -> Parsed {
+    parse_boolean(text).map_or_else(|| expected(None, "true or false"), |it| Ok(Value::Bool(it)))
+}
+
+pub(in crate::compose) fn parse_boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
-        "true" | "yes" | "y" | "on" => Ok(Value::Bool(true)),
-        "false" | "no" | "n" | "off" => Ok(Value::Bool(false)),
-        _ => expected(None, "true or false"),
+        "true" | "yes" | "y" | "on" => Some(true),
+        "false" | "no" | "n" | "off" => Some(false),
+        _ => None,
     }
 }
 

@@ -7,6 +7,7 @@ use crate::base::collections::BTreeSet;
 use crate::base::duration::parse_positive_duration;
 use crate::base::units::{parse_cpus, parse_ram};
 use crate::compose::diagnostic::Diagnostics;
+use crate::compose::load::scalar::parse_boolean;
 use crate::compose::node::{Node, Value};
 use crate::compose::stack::Origin;
 use crate::model::engine::Labels;
@@ -106,7 +107,7 @@ impl<'a> Field<'a> {
     }
 
     pub(super) fn boolean(&self, key: &str) -> Option<bool> {
-        self.get(key)?.parse(|text| text.parse().or(Err("must be true or false")))
+        self.get(key)?.parse(|text| parse_boolean(text).ok_or("must be true or false"))
     }
 
     pub(super) fn flag(&self, key: &str) -> bool {

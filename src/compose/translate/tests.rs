@@ -401,7 +401,7 @@ fn the_kill_switch_is_on_for_an_owner_that_may_be_a_vpn() {
         ("image: app", false),
         ("image: app, cap_add: [NET_ADMIN]", true),
         ("image: app, privileged: true", true),
-        ("image: app, privileged: true, x-skep: {kill_switch: false}", false),
+        ("image: app, privileged: true, x-skep: {kill_switch: False}", false),
         (tailscale, false),
         (&format!("{tailscale}, environment: [TS_EXTRA_ARGS=--exit-node=home]"), true),
     ] {
