@@ -117,6 +117,8 @@ stage_vm() {
   tests/vm.sh --apparmor
   tests/vm.sh --config
   tests/vm.sh --freezer
+  tests/vm.sh --clock
+  tests/vm.sh --wireguard
 }
 
 # Every benchmark, against its peer.

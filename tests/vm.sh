@@ -4,10 +4,11 @@
 # round, and after each boot the service must run and every acknowledged change must be there; at the end an
 # upgrade, and nothing is left of it all.
 #
-#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep] [--storage|--apparmor|--config|--freezer]
+#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep] [--storage|--apparmor|--config|--freezer|--clock|--wireguard]
 #
 # Each of the last options runs its script in tests/vm instead: --storage tests NFS and CIFS volumes, --apparmor the
-# containers' profiles, --config the configuration file under systemd, and --freezer the pause of a round.
+# containers' profiles, --config the configuration file under systemd, --freezer the pause of a round, --clock
+# scheduled jobs, and --wireguard the kill switch.
 #
 # Takes about 2 GB below target/vm. The processor is emulated; where KVM works, VM_ACCEL=kvm VM_CPU=host makes the
 # boots quicker. The binary is $SKEP_BIN, or that of
@@ -27,7 +28,8 @@ while [ $# -gt 0 ]; do
   --rounds) rounds=$2; shift 2 ;;
   --seed) seed=$2; shift 2 ;;
   --keep) keep=1; shift ;;
-  --apparmor | --config | --freezer) variant=${1#--}; shift ;;
+  --apparmor | --config | --freezer | --clock) variant=${1#--}; shift ;;
+  --wireguard) variant=wireguard servers=,wireguard-tools; shift ;;
   --storage) variant=storage servers=,nfs-kernel-server,samba; shift ;;
   *) die "unknown argument: $1" ;;
   esac
@@ -105,7 +107,7 @@ disk() {
   cp -a "$machine"/root/lib/modules "$root/lib/"
   install -m 755 "$bin" "$root/usr/local/bin/skep"
   install -m 755 tests/vm/guest.sh "$root/usr/local/bin/vmtest"
-  install -m 755 -D -t "$root/usr/local/lib/vmtest" tests/vm/{lib,storage,apparmor,config,freezer}.sh
+  install -m 755 -D -t "$root/usr/local/lib/vmtest" tests/vm/{lib,storage,apparmor,config,freezer,clock,wireguard}.sh
   install -m 755 "$machine/root/bin/busybox" "$root/usr/local/bin/busybox"
   printf '%s\n' '/dev/vda / ext4 rw,noatime 0 1' >"$root/etc/fstab"
   echo vm >"$root/etc/hostname"

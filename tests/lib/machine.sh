@@ -24,7 +24,7 @@ need_machine() {
   mv "$machine/kernel/boot" "$machine/boot"
   # Of the drivers only those of links.
   modules=$(echo "$machine"/kernel/lib/modules/*)
-  find "$modules/kernel" -path '*/drivers/*' -name '*.ko' ! -name veth.ko ! -name '*virtio*.ko' ! -name '*failover.ko' -delete
+  find "$modules/kernel" -path '*/drivers/*' -name '*.ko' ! -name veth.ko ! -name wireguard.ko ! -name '*virtio*.ko' ! -name '*failover.ko' -delete
   mkdir -p "$machine/root/lib/modules"
   mv "$modules" "$machine/root/lib/modules/"
   depmod -b "$machine/root" "${modules##*/}"

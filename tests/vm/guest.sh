@@ -135,7 +135,7 @@ churn() {
 case $phase in
 poor) poor ;;
 first) first ;;
-storage | apparmor | config | freezer) "/usr/local/lib/vmtest/$phase.sh" || fail "$phase" ;;
+storage | apparmor | config | freezer | clock | wireguard) "/usr/local/lib/vmtest/$phase.sh" || fail "$phase" ;;
 again) again; churn ;;
 last) again; gone ;;
 esac

@@ -2,19 +2,18 @@
 # Builds with Docker.
 export SIDE=$side SKEP_BUILDER=docker PATH=$engine_programs/bin:$PATH
 mkdir source
-echo hidden >token
 echo first >source/page
 cat >source/Appfile <<'DOCKERFILE'
 ARG BASE
 FROM $BASE AS app
 ARG WORD
-RUN --mount=type=secret,id=token echo "$WORD $(cat /run/secrets/token)" >/built
+RUN echo "$WORD" >/built
 COPY page /page
 FROM scratch
 DOCKERFILE
 check missing_image 1 status compose up -d --no-build
 step compose up -d
-check arguments_and_secrets 'a b hidden' inside app 'cat /built'
+check arguments 'a b' inside app 'cat /built'
 step inside app 'touch /mark'
 step compose up -d --build
 check unchanged_build 0 status inside app 'ls /mark'
@@ -28,3 +27,11 @@ check changed_build second inside app 'cat /page'
 rm source/page
 check failed_build 1 status compose up -d --build
 check runs_after_failed_build second inside app 'cat /page'
+# Compose needs the buildx plugin for a secret, and Debian's client does not.
+if [ "$side" = skep ]; then
+  echo hidden >token
+  echo '{services: {app: {build: {secrets: [token]}}}, secrets: {token: {file: token}}}' >secret.yaml
+  sed -i 's|^COPY.*|RUN --mount=type=secret,id=token cp /run/secrets/token /page|' source/Appfile
+  step compose -f compose.yaml -f secret.yaml up -d --build
+  step inside app 'grep hidden /page'
+fi

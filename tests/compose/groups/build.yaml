@@ -8,6 +8,3 @@ services:
       target: app
       network: none
       args: {BASE: $IMAGE, WORD: a b}
-      secrets: [token]
-secrets:
-  token: {file: token}

@@ -10,7 +10,7 @@ const SERVICES: &str = "
   client: {<<: *base, dns: [10.77.0.2], ON_0}
   dns:
     <<: *base
-    command: /usr/sbin/dnsmasq -dRz -a 10.77.0.2 -A /example.test/10.77.0.99
+    command: /usr/sbin/dnsmasq -dRz --user= --group= -a 10.77.0.2 -A /example.test/10.77.0.99
     volumes: []
     x-skep: {shared_binds: true}
     stop_signal: KILL
