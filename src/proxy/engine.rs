@@ -104,6 +104,7 @@ impl Engine {
         deadline: Deadline,
     ) -> nix::Result<()> {
         self.floating_ip.set_exec_root(path.parent());
+        self.dns.netns_dir = path.with_file_name("netns");
         self.control.listen(&self.cx, listener, path, deadline)
     }
 

@@ -112,7 +112,7 @@ fn hostname_addresses(prepare: &Prepare) -> Vec<Ipv4Addr> {
 
 /// Renders a task's `/etc/resolv.conf`. On a user network, the node's resolver answers for services
 /// and tasks and forwards other queries to the host's or the service's servers. Behind a kill switch
-/// it refuses them, and the task tries those servers itself. On the host network, the host's own
+/// it needs the tunnel, so the owner falls back to those servers to find its VPN server. On the host network, the host's own
 /// servers are reachable.
 pub(crate) fn resolv_conf(task: &Task, networks: &[Network], gateway: Ipv4Addr) -> String {
     let mut host = read(RESOLV_CONF_FILE);
@@ -135,10 +135,13 @@ pub(crate) fn resolv_conf(task: &Task, networks: &[Network], gateway: Ipv4Addr) 
     if !on_host && !task.spec.networks.is_empty() && (inherits_servers || has_forwarded_servers) {
         let direct = files::render_resolv_conf(&host, &resolver);
         let direct = files::values(&direct, "nameserver").filter_map(|it| it.parse().ok());
-        let direct = direct.filter(|server: &Ipv4Addr| {
-            task.spec.sharing().kill_switch
-                && !server.is_loopback()
-                && !networks.iter().any(|it| it.subnet.contains(*server))
+        let mut direct = direct.peekable();
+        let is_task = |server: &Ipv4Addr| networks.iter().any(|it| it.subnet.contains(*server));
+        // The resolver relays queries to a task without a timeout, so the client needs the others.
+        let has_fallbacks = direct.next_if(is_task).is_some();
+        let direct = direct.filter(|it| {
+            !it.is_loopback()
+                && (has_fallbacks || (task.spec.sharing().kill_switch && !is_task(it)))
         });
         resolver.nameservers = [gateway].into_iter().chain(direct).map(IpAddr::V4).collect();
         if resolver.options.is_empty() {

@@ -84,6 +84,7 @@ impl Net {
 		iifname "sk*" meta iifkind "veth" accept
 		oifname "sk*" meta oifkind "veth" accept
 		meta iifkind "bridge" add @bridges {{ iif . iif }} iif . oif @bridges accept
+		meta nfproto ipv4 ct direction reply drop comment "for a task that has stopped"
 		meta nfproto ipv4 counter drop
 	}}
 }}

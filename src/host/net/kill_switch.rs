@@ -9,8 +9,13 @@
 //! member that sent their content. A flow that loses its tunnel still has the tunnel's source
 //! address, which the node drops.
 
-use super::{Net, NetError, Result, TaskNet};
+use super::{Net, NetError, Result, TaskNet, sysctl};
+use crate::base::id::TaskId;
 use crate::host::netlink::Socket;
+
+/// Marks the queries that the proxy sends from the namespace. The cgroup rule does not match a
+/// socket whose cgroup is closer to the root than the owner's.
+pub(crate) const RESOLVER_MARK: u32 = 53;
 
 impl Net {
     /// Removes the interfaces and routing rules that the previous owner has left, on which a VPN
@@ -31,6 +36,13 @@ impl Net {
         })
     }
 
+    /// Sets a validated sysctl, named without `net.`, in the task's namespace.
+    pub(crate) fn set_sysctl(&self, task: TaskId, name: &str, value: &str) -> Result<()> {
+        self.in_namespace(task, &|| {
+            sysctl::set(&name.replace('.', "/"), value).map_err(NetError::Sysctl)
+        })
+    }
+
     /// Without a kill switch the previous owner's firewall stays, as the members' only protection.
     fn render_kill_switch(&self, net: &TaskNet, cgroup: Option<(&str, usize)>) -> String {
         let Some((path, level)) = cgroup else {
@@ -44,6 +56,7 @@ impl Net {
 table ip skep_kill_switch {{
 	chain output {{
 		type filter hook output priority 200; policy accept;
+		rt ip nexthop {gateway} meta mark {RESOLVER_MARK} counter reject
 		ct state established,related accept
 		ip daddr {{ {gateway}, {subnets} }} accept
 		rt ip nexthop {gateway} socket cgroupv2 level {level} != "{path}" counter reject

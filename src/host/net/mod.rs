@@ -54,6 +54,7 @@ pub use error::NetError;
 pub(crate) use files::NAMESERVERS_DEFAULT;
 pub use firewall::active_firewall;
 pub use host_networks::{reachable_subnets, reload_name_servers};
+pub(crate) use kill_switch::RESOLVER_MARK;
 pub(crate) use names::DATA_ROOT_DEFAULT;
 pub use names::Names;
 pub use netns::NetnsError;

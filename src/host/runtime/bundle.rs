@@ -315,7 +315,8 @@ fn device(node: &DeviceNode) -> Value {
 
 fn sysctls(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     let mut all = Map::new();
-    if parts.inputs.netns != Netns::Host {
+    let is_shared = parts.inputs.shared_etc.is_some();
+    if parts.inputs.netns != Netns::Host && !is_shared {
         // As Docker: low ports and ping without a capability.
         all.insert("net.ipv4.ip_unprivileged_port_start".to_owned(), json!("0"));
         all.insert("net.ipv4.ping_group_range".to_owned(), json!("0 2147483647"));
@@ -327,7 +328,10 @@ fn sysctls(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
         if !is_namespaced || name.contains("..") || name.contains('/') {
             return Err(RuntimeError::Spec(format!("sysctl '{name}' is not allowed")));
         }
-        all.insert(name.clone(), json!(value));
+        // A shared network gets its interface, and then its settings, at the task's start.
+        if !(is_shared && name.starts_with("net.")) {
+            all.insert(name.clone(), json!(value));
+        }
     }
     Ok(Value::Object(all))
 }

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 
 use super::message;
 use crate::base::collections::BTreeMap;
+use crate::base::id::TaskId;
 
 const ENTRIES_MAX: usize = 256;
 
@@ -25,6 +26,8 @@ const SECOND_US: u64 = 1_000_000;
 pub(super) struct QueryKey {
     /// The task's custom DNS servers; empty means the host's.
     pub(super) servers: Vec<Ipv4Addr>,
+    /// The isolated task from whose namespace the query is sent. No other may get its response.
+    pub(super) origin: Option<TaskId>,
     /// The raw query without its id.
     pub(super) query: Vec<u8>,
 }

@@ -8,6 +8,7 @@ mod cache;
 mod connections;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
+mod isolated;
 mod message;
 mod names;
 mod servers;
@@ -49,6 +50,8 @@ pub(super) struct Dns {
     deferred: VecDeque<(Client, Ipv4Addr, Vec<u8>)>,
     /// Queries for a server in the cluster: client, server and packet. The engine passes them on.
     pub(super) relayed: Vec<(SocketAddrV4, SocketAddrV4, Vec<u8>)>,
+    /// The directory with the tasks' network namespaces.
+    pub(super) netns_dir: PathBuf,
     cache: Cache,
     servers: Servers,
     upstream: Slab<UpstreamQuery>,
@@ -86,6 +89,7 @@ impl Dns {
             rotation: 0,
             deferred: VecDeque::new(),
             relayed: Vec::new(),
+            netns_dir: PathBuf::new(),
             cache: Cache::default(),
             servers: Servers::new(resolv_conf),
             upstream: Slab::default(),

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::message::{A, ANY, Answer, PTR, parse_reverse_name};
 use crate::base::collections::BTreeMap;
-use crate::base::id::NetworkId;
+use crate::base::id::{NetworkId, TaskId};
 use crate::model::protocol::route::{
     DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NETWORK_NAME_PREFIX, OverlayKey, OverlayRoute,
     RouteTable, caller_name,
@@ -59,12 +59,17 @@ impl Names {
     }
 }
 
-/// Whether the task has no external access, so that its queries must not be forwarded.
-pub(super) fn is_internal_only(routes: &Routes, client: Ipv4Addr) -> bool {
+/// Whether the task has no direct external access, so that the host must not send its queries.
+pub(super) fn is_isolated(routes: &Routes, client: Ipv4Addr) -> bool {
     let mut networks = routes.local_tasks().networks(client).iter();
     networks.any(|id| {
         find(routes, *id, ISOLATED_TASKS_NAME).is_some_and(|tasks| tasks.contains(&client))
     })
+}
+
+pub(super) fn task_at(routes: &Routes, client: Ipv4Addr) -> Option<TaskId> {
+    let route = routes.table().overlay(&OverlayKey::Task(client));
+    if let Some(OverlayRoute::Task { task, .. }) = route { Some(*task) } else { None }
 }
 
 /// The task's custom DNS servers; empty means the host's.
@@ -214,7 +219,7 @@ mod tests {
                 "{client} {name} {kind}"
             );
         }
-        assert!(is_internal_only(&routes, front) && !is_internal_only(&routes, both));
+        assert!(is_isolated(&routes, front) && !is_isolated(&routes, both));
         assert_eq!(custom_servers(&routes, front), [ip(FRONT, 8), ip(FRONT, 7)]);
         assert!(custom_servers(&routes, both).is_empty());
     }

@@ -115,7 +115,7 @@ fn connections_and_queries_are_limited_per_task() {
 fn oversized_cached_response_is_not_served_over_udp() {
     let (mut cx, mut dns) = resolver();
     let query = query(0);
-    let cache_key = QueryKey { servers: Vec::new(), query: query[2..].to_vec() };
+    let cache_key = QueryKey { origin: None, servers: Vec::new(), query: query[2..].to_vec() };
     dns.cache.put(&cache_key, &response(&query, 40), 0);
     let (key, _task) = connect(&cx, &mut dns, TASKS[0]);
     dns.on_query(&mut cx, Client::Tcp(key), TASKS[0], &query);

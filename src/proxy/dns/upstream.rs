@@ -8,6 +8,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
@@ -15,7 +16,7 @@ use nix::sys::socket::{MsgFlags, recv, send};
 use super::cache::QueryKey;
 use super::connections::{LENGTH_BYTES, first_message};
 use super::message::{self, Parsed, Query};
-use super::{Client, Dns, names};
+use super::{Client, Dns, isolated, names};
 use crate::host::os::entropy;
 use crate::proxy::context::Context;
 use crate::proxy::net::socket;
@@ -63,13 +64,18 @@ impl Queued for UpstreamQuery {
 
 impl UpstreamQuery {
     /// Opens the socket. A UDP query is sent now, and a TCP query once connected.
-    fn connect(&mut self) -> nix::Result<OwnedFd> {
+    fn connect(&mut self, netns_dir: &Path) -> nix::Result<OwnedFd> {
         self.id = entropy::bytes().map(u16::from_ne_bytes).map_err(|_unavailable| Errno::EAGAIN)?;
-        if self.uses_tcp {
-            return socket::dial(self.server, None);
+        let socket = match self.content.origin.filter(|_| self.server.ip() != self.task) {
+            Some(task) => {
+                isolated::dial(&netns_dir.join(task.to_string()), self.server, self.uses_tcp)
+            }
+            None if self.uses_tcp => socket::dial(self.server, None),
+            None => socket::dial_udp(self.server, None),
+        }?;
+        if !self.uses_tcp {
+            send(socket.as_raw_fd(), &self.encode()[LENGTH_BYTES..], MsgFlags::MSG_NOSIGNAL)?;
         }
-        let socket = socket::dial_udp(self.server, None)?;
-        send(socket.as_raw_fd(), &self.encode()[LENGTH_BYTES..], MsgFlags::MSG_NOSIGNAL)?;
         Ok(socket)
     }
 
@@ -94,14 +100,14 @@ impl Dns {
         let mut servers = names::custom_servers(&cx.routes, task);
         servers.retain(|server| *server != cx.gateway);
         let has_custom_servers = !servers.is_empty();
-        // Like Docker, fail on internal networks: a forwarded query could leak data.
-        let is_internal = names::is_internal_only(&cx.routes, task);
+        let is_isolated = names::is_isolated(&cx.routes, task);
+        let origin = is_isolated.then(|| names::task_at(&cx.routes, task)).flatten();
         // Never forward to other cluster network addresses, which may belong to other networks.
-        servers.retain(|it| *it == task || (!is_internal && cx.routes.network_of(*it).is_none()));
-        if (has_custom_servers || is_internal) && servers.is_empty() {
+        servers.retain(|it| *it == task || cx.routes.network_of(*it).is_none());
+        if (has_custom_servers && servers.is_empty()) || (is_isolated && origin.is_none()) {
             return self.respond_servfail(cx, client, query);
         }
-        let content = QueryKey { servers, query: packet[2..].to_vec() };
+        let content = QueryKey { servers, origin, query: packet[2..].to_vec() };
         // A response received over TCP may be too long for UDP.
         if let Some(response) = self.cache.get(&content, query.id, cx.now)
             && response.len() <= client.response_bytes_max(query)
@@ -155,7 +161,7 @@ impl Dns {
             query.server = self.servers.get(&query.content.servers, failed, cx.gateway, cx.now);
             query.tries += 1;
             (query.input, query.sent, query.socket) = (Vec::new(), false, None);
-            match query.connect() {
+            match query.connect(&self.netns_dir) {
                 Ok(socket) if cx.poller.add(&socket, READ_WRITE, Tag::DnsUpstream(key)).is_ok() => {
                     query.socket = Some(socket);
                     return self.retry_timers.push(

@@ -37,12 +37,24 @@ impl ActionRunner {
         TaskRecord { task, networks, .. }: &TaskRecord,
     ) -> Result<(), StepError> {
         let net = task_net(task, networks).filter(|_| task.spec.takes_service_addresses());
-        let Some(net) = net else { return Ok(()) };
-        if task.spec.sharing().network == Share::Owner {
-            self.take_over_network(task, &net)?;
+        if let Some(net) = net {
+            if task.spec.sharing().network == Share::Owner {
+                self.take_over_network(task, &net)?;
+            }
+            self.net.ensure_until(&net, Step::Allowed).map_err(|err| failed(task.id, &err))?;
+            self.redirect(&net, task);
         }
-        self.net.ensure_until(&net, Step::Allowed).map_err(|err| failed(task.id, &err))?;
-        self.redirect(&net, task);
+        for (name, value) in task
+            .spec
+            .container
+            .sysctls
+            .iter()
+            .filter(|_| task.spec.sharing().network != Share::None)
+        {
+            if let Some(name) = name.strip_prefix("net.") {
+                self.net.set_sysctl(task.id, name, value).map_err(|err| failed(task.id, &err))?;
+            }
+        }
         Ok(())
     }
 
