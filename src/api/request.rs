@@ -32,6 +32,14 @@ impl<'a> ApiRequest<'a> {
         self.header("User-Agent").starts_with("skep/")
     }
 
+    /// The feature level of skep's own CLI, which sends none up to level 9.
+    pub(crate) fn client_level(&self) -> u32 {
+        self.header("User-Agent")
+            .split_once(" level/")
+            .and_then(|it| it.1.parse().ok())
+            .unwrap_or(9)
+    }
+
     /// Whether the client sees the cluster as one host. skep's own CLI asks each node itself.
     #[must_use]
     pub(crate) fn has_cluster_view(&self) -> bool {

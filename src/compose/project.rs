@@ -57,5 +57,5 @@ pub struct Project {
     /// The absolute paths of the merged files.
     pub files: Vec<PathBuf>,
     /// The services that are in no active profile.
-    pub inactive: Vec<String>,
+    pub inactive: BTreeMap<String, Node>,
 }

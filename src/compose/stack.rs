@@ -77,6 +77,8 @@ pub struct Service {
     pub build: Option<Build>,
     /// Its image comes from a build, so no registry is asked for it.
     pub is_built: bool,
+    /// This command has built the image, which therefore replaces the current one.
+    pub is_rebuilt: bool,
 }
 
 /// How to build a service's image.

@@ -374,6 +374,8 @@ mixed_joins() {
   fi
   [ "$old_level" -ge 7 ] || worker=3 assert_one_writer
   [ "$old_level" -lt 5 ] || assert_volume_moves 1 1 2 3 1
+  [ "$old_level" -ge 10 ] || SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock \
+    assert_refused "feature level 10" "$NEW" service create -d --schedule @daily skep/hello
   swarm_reset
 
   on 2 init --advertise-addr 10.9.1.2 >/dev/null
@@ -382,6 +384,9 @@ mixed_joins() {
   fi
   on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
   swarm_ready 2 2
+  create 2 --name nightly --schedule @yearly skep/hello >/dev/null
+  [ "$old_level" -ge 10 ] || SKEP_HOST=unix://$swarm_dir/2/exec/skep.sock \
+    assert_refused "older skep" "$OLD" service update -d --env-add A=1 nightly
   [ "$old_level" -lt 5 ] || assert_volume_moves 2 1 2 1
 }
 

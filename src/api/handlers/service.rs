@@ -15,6 +15,7 @@ use crate::logic::manager::io::{Command, View};
 use crate::logic::volume_usage::{
     copy_choice_warning, dropped_data_warning, problems, start_first_warning,
 };
+use crate::model::encoding::schema::required_level;
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use crate::model::local_data::LABEL_NAMESPACE;
@@ -131,6 +132,10 @@ pub(super) fn update(
                 &service.spec,
                 &view.networks,
             );
+        } else if required_level(&service.spec) > request.client_level() {
+            return Err(ApiError::invalid(
+                "the service has settings that this older skep command would remove: upgrade it",
+            ));
         }
         let template = &mut requested_spec.task_template;
         warnings = service_image::resolve(api, request, &view, Some(service), template)?;

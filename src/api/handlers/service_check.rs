@@ -1,19 +1,24 @@
 //! `POST /skep/services/check`: validates a service spec without writing it.
 
+use std::borrow::Cow;
+
 use super::{present_image, service_data, service_image};
 use crate::api::Api;
 use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
+use crate::base::id::ServiceId;
 use crate::daemon::engine::containers::check_task_spec;
 use crate::daemon::error::RequestError;
+use crate::logic::manager::io::View;
 use crate::logic::manager::preview;
 use crate::logic::volume_usage::{copy_choice_warning, start_first_warning};
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 
 /// Treats the spec as an update if a service has its name, and otherwise as a new service. With
-/// `replace`, the client will remove that service first, so the mode may change.
+/// `replace`, the client will remove that service first, so the mode may change. `removed` lists the
+/// IDs of other services that it will remove, which frees their addresses.
 pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let mut requested_spec: ServiceSpec = http_request.json()?;
     let view = api.engine.view()?;
@@ -32,7 +37,13 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     if let Some(replaced) = current.filter(|_| http_request.query.flag("replace")) {
         update.mode = replaced.spec.mode;
     }
-    let nodes = preview(&view, &update).map_err(RequestError::Refused)?;
+    let (mut remaining, removed) =
+        (Cow::<View>::Borrowed(&view), http_request.query.text("removed"));
+    for id in removed.split(',').filter_map(|it| it.parse::<ServiceId>().ok()) {
+        remaining.to_mut().services.retain(|it| it.id != id);
+        remaining.to_mut().tasks.retain(|it| it.service != id);
+    }
+    let nodes = preview(&remaining, &update).map_err(RequestError::Refused)?;
     warnings.extend(start_first_warning(&view, &spec));
     warnings.extend(copy_choice_warning(&view, &spec));
     let current = current.map(|service| &service.spec);

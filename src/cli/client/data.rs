@@ -5,6 +5,7 @@ use super::{Client, encode};
 use crate::base::collections::BTreeMap;
 use crate::cli::error::CliError;
 use crate::model::engine::node::Node;
+use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::volume::DataStatus;
 
@@ -58,4 +59,20 @@ fn inspect_node(client: &Client, names: &[String], measure: bool) -> Vec<Status>
         }
     };
     names.iter().map_while(request).collect()
+}
+
+/// Refuses the fields that an older daemon would silently drop.
+pub(crate) fn check_feature_level(client: &Client, spec: &ServiceSpec) -> Result<(), CliError> {
+    const LEVEL: u32 = 10;
+    let task = &spec.task_template;
+    let is_needed = !spec.schedule.is_empty()
+        || task.networks.iter().any(|it| !it.ipv4_address.is_empty())
+        || task.container_spec.iter().any(|it| !it.network_mode.is_empty());
+    if is_needed && feature_level(client)? < LEVEL {
+        return Err(CliError::Plain(format!(
+            "schedules, sidecars and fixed addresses need feature level {LEVEL}: upgrade the nodes, \
+             then run 'skep upgrade --finalize'"
+        )));
+    }
+    Ok(())
 }

@@ -28,6 +28,7 @@ use super::error::CliError;
 use crate::cli::json;
 use crate::http_client::{self, SendError};
 pub(crate) use crate::http_client::{Body, encode};
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::engine::ErrorBody;
 use crate::model::engine::reflect::Reflect;
 
@@ -325,7 +326,7 @@ fn exchange(
     payload: Payload<'_>,
 ) -> Result<Response, CliError> {
     let request = format!("{method} {target}");
-    let agent = concat!("skep/", env!("CARGO_PKG_VERSION"));
+    let agent = format!("skep/{} level/{FEATURE_LEVEL}", env!("CARGO_PKG_VERSION"));
     let head = head.method(method).uri(target).header("user-agent", agent);
     let mut send = |head, body: &mut dyn Read, name: &str| {
         http_client::send(&mut socket, head, body).map_err(|error| match error {

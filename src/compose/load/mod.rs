@@ -131,7 +131,6 @@ fn load_project(
     warn_of_unknown_profiles(options, &root, &first_file, session);
     variables.extend(environment.variables);
     let files = files.into_iter().map(|file| file.source.path).collect();
-    let inactive = inactive.into_keys().collect();
     Some(Project { directory, files, environment: variables, root, inactive })
 }
 

@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use super::Scope;
 use super::field::Field;
 use crate::base::collections::BTreeMap;
 use crate::compose::stack::Service;
@@ -27,9 +28,9 @@ pub(super) fn parse(settings: &Field<'_>, network: &Field<'_>) -> String {
 }
 
 /// Refuses an address with two tasks, and reserves all addresses against the other services.
-pub(super) fn reserve(fields: &[(&str, Field<'_>)], services: &mut [Service]) {
+pub(super) fn reserve(scope: &Scope<'_>, services: &mut [Service]) {
     let mut owners = BTreeMap::new();
-    for ((key, field), Service { spec, .. }) in fields.iter().zip(&*services) {
+    for ((key, field), Service { spec, .. }) in scope.services().into_iter().zip(&*services) {
         let replicas = spec.mode.replicated.as_ref().and_then(|it| it.replicas);
         let tasks =
             replicas.or(spec.mode.replicated_job.as_ref().and_then(|it| it.total_completions));
@@ -44,6 +45,10 @@ pub(super) fn reserve(fields: &[(&str, Field<'_>)], services: &mut [Service]) {
                 );
             }
         }
+    }
+    for (key, service) in &scope.project.inactive {
+        let addresses = service.entries_at("networks").filter_map(|it| it.1.str_at("ipv4_address"));
+        owners.extend(addresses.map(|it| (it.to_owned(), key.as_str())));
     }
     let list = owners.into_keys().collect::<Vec<_>>().join(",");
     for service in services.iter_mut().filter(|_| !list.is_empty()) {

@@ -74,6 +74,9 @@ fn flags(scope: &Scope<'_>, field: &Field<'_>, context: &str) -> Vec<String> {
 
 /// A URL as it is, or a path in its absolute form.
 fn location(scope: &Scope<'_>, field: &Field<'_>, text: &str) -> String {
+    if let Some(name) = text.strip_prefix("service:") {
+        field.error(format!("{text:?} is not supported: write docker-image://IMAGE, and list {name:?} under depends_on"));
+    }
     if (text.contains("://") || text.starts_with("git@")) && !text.starts_with('-') {
         return text.to_owned();
     }

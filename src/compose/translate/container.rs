@@ -27,7 +27,7 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec
     service.choice("cgroup", &["private"]);
     let (command, args) = command(service);
     let namespace = |key, choices| {
-        let is_own = sharing::target(scope, service, key).is_none();
+        let is_own = !sharing::joins(scope, service, key);
         let mode = is_own.then(|| service.choice(key, choices)).flatten();
         mode.filter(|it| *it == "host").unwrap_or_default().to_owned()
     };

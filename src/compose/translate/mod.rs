@@ -26,8 +26,10 @@ pub(crate) use self::build::default_image;
 pub(crate) use self::container::escape as escape_templates;
 use self::field::{Field, Reader};
 use super::diagnostic::Diagnostics;
+use super::node::Node;
 use super::project::{Files, Project};
 use super::stack::{Defaults, LABEL_NAMESPACE, Stack};
+use crate::base::collections::BTreeMap;
 use crate::model::engine::Labels;
 use crate::model::name::Name;
 use crate::model::payload::PayloadKind;
@@ -50,6 +52,12 @@ impl<'a> Scope<'a> {
 
     fn services(&self) -> Vec<(&'a str, Field<'a>)> {
         self.root.get("services").map(|services| services.entries()).unwrap_or_default()
+    }
+
+    /// The services of all profiles. An inactive one may be running.
+    fn all_services(&self) -> BTreeMap<&'a str, &'a Node> {
+        let inactive = self.project.inactive.iter().map(|(key, node)| (key.as_str(), node));
+        self.root.node.entries_at("services").chain(inactive).collect()
     }
 
     /// The top-level definition of a network, volume, secret or config, and its name in the cluster.
@@ -127,7 +135,7 @@ pub(crate) fn translate(
         name: name.clone(),
         defaults,
         defaults_warning: defaults::warning(&scope, &services),
-        inactive: project.inactive.iter().map(|key| scope.service_name(key)).collect(),
+        inactive: project.inactive.keys().map(|key| scope.service_name(key)).collect(),
         services,
         networks: keys("networks").filter_map(|key| networks::define(&scope, key)).collect(),
         secrets: payloads(PayloadKind::Secret),

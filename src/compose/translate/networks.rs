@@ -59,7 +59,7 @@ pub(super) fn attachments(
     key: &str,
     links: &Links,
 ) -> Vec<NetworkAttachmentConfig> {
-    if sharing::target(scope, service, "network_mode").is_some() {
+    if sharing::joins(scope, service, "network_mode") {
         return Vec::new();
     }
     let mut names = BTreeSet::from([key.to_owned()]);

@@ -41,7 +41,7 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
         services.push(service);
     }
     sharing::link(scope, &mut services);
-    addresses::reserve(&fields, &mut services);
+    addresses::reserve(scope, &mut services);
     services
 }
 
@@ -115,6 +115,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         shared_binds,
         build,
         is_built,
+        is_rebuilt: false,
     }
 }
 
@@ -132,6 +133,19 @@ fn dependencies(scope: &Scope<'_>, service: &Field<'_>) -> Vec<Dependency> {
         // An optional dependency may belong to an inactive profile.
         if scope.root.node.get("services").is_some_and(|all| all.get(key).is_some()) {
             found.push(dependency);
+        }
+    }
+    // The loader, like Compose, implies no dependency for `container:NAME`.
+    for service in
+        sharing::targets(scope, service.node).into_iter().map(|it| scope.service_name(it))
+    {
+        if found.iter().all(|it| it.service != service) {
+            found.push(Dependency {
+                service,
+                condition: Condition::Started,
+                required: true,
+                restart: true,
+            });
         }
     }
     found

@@ -2,6 +2,7 @@
 
 use super::Scope;
 use super::field::Field;
+use crate::compose::node::Node;
 use crate::compose::stack::Service;
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::service::sharing::{SERVICE_PREFIX, SHAREABLE, can_change_routes};
@@ -15,8 +16,8 @@ const MODES: [Mode; 3] = [
 ];
 
 /// The service whose namespace the key names. As in Docker, `container:` takes its `container_name`.
-pub(super) fn target<'a>(scope: &Scope<'a>, service: &Field<'a>, key: &str) -> Option<&'a str> {
-    let mode = service.get(key)?.node.as_str()?;
+fn target<'a>(scope: &Scope<'a>, service: &'a Node, key: &str) -> Option<&'a str> {
+    let mode = service.str_at(key)?;
     let Some(name) = mode.strip_prefix("container:") else {
         return mode.strip_prefix(SERVICE_PREFIX);
     };
@@ -24,47 +25,63 @@ pub(super) fn target<'a>(scope: &Scope<'a>, service: &Field<'a>, key: &str) -> O
     services.find(|it| it.1.str_at("container_name") == Some(name)).map(|it| it.0)
 }
 
+/// Whether the key names another service. Marks it as read.
+pub(super) fn joins<'a>(scope: &Scope<'a>, service: &Field<'a>, key: &str) -> bool {
+    service.get(key).is_some() && target(scope, service.node, key).is_some()
+}
+
+/// The services whose namespaces this one joins.
+pub(super) fn targets<'a>(scope: &Scope<'a>, service: &'a Node) -> Vec<&'a str> {
+    MODES.iter().filter_map(|it| target(scope, service, it.0)).collect()
+}
+
 /// Links the members to their owners. `services` has the order of [`Scope::services`].
 pub(super) fn link(scope: &Scope<'_>, services: &mut [Service]) {
-    let fields = scope.services();
+    let (fields, all) = (scope.services(), scope.all_services());
+    let position = |name: &str| fields.iter().position(|it| it.0 == name);
     for (key, mode) in MODES {
-        let next = |at: &usize| {
-            let name = target(scope, &fields[*at].1, key)?;
-            fields.iter().position(|it| it.0 == name)
-        };
-        for (member, (name, field)) in
-            fields.iter().enumerate().filter(|it| target(scope, &it.1.1, key).is_some())
-        {
+        let next = |name: &&str| target(scope, all.get(name)?, key);
+        for (name, node) in all.iter().filter(|it| next(it.0).is_some()) {
+            let member = position(name);
+            let refuse = |text: String| member.iter().for_each(|it| fields[*it].1.error(&text));
             // A member of a member joins the same owner.
-            let owner = std::iter::successors(next(&member), next).take(fields.len()).last();
-            let Some(owner) = owner.filter(|it| next(it).is_none()) else {
-                field.error(format!(
+            let owner = std::iter::successors(next(name), next).take(all.len()).last();
+            let Some(owner) = owner.filter(|it| next(it).is_none()).and_then(position) else {
+                refuse(format!(
                     "{key} must name another service of the file, in an active profile"
                 ));
                 continue;
             };
-            if mode(container(&mut services[owner])) == "host" {
-                field.error(format!(
-                    "{} has {key}: host, so use that value here too",
+            if let Some(value @ ("host" | "none")) = fields[owner].1.node.str_at(key) {
+                refuse(format!(
+                    "{} has {key}: {value}, so use that value here too",
                     fields[owner].0
                 ));
+                continue;
+            }
+            if let Some(member) = member {
+                *mode(container(&mut services[member])) =
+                    format!("{SERVICE_PREFIX}{}", services[owner].spec.name);
+                // The owner chooses the node for all.
+                let own = services[member].spec.task_template.placement.clone().unwrap_or_default();
+                let placement =
+                    services[owner].spec.task_template.placement.get_or_insert_default();
+                add_missing(&mut placement.constraints, own.constraints);
+            } else if services[owner]
+                .spec
+                .mode
+                .replicated
+                .as_ref()
+                .is_none_or(|it| it.replicas > Some(1))
+            {
+                // This owner is refused only once the member's profile is active.
+                continue;
             }
             SHAREABLE.clone_into(mode(container(&mut services[owner])));
-            *mode(container(&mut services[member])) =
-                format!("{SERVICE_PREFIX}{}", services[owner].spec.name);
-            let own = services[member].spec.task_template.placement.clone().unwrap_or_default();
-            let task = &mut services[owner].spec.task_template;
-            // The owner chooses the node for all.
-            add_missing(&mut task.placement.get_or_insert_default().constraints, own.constraints);
-            for network in task
-                .networks
-                .iter_mut()
-                .filter(|it| key == "network_mode" && !it.aliases.is_empty())
-            {
-                add_missing(
-                    &mut network.aliases,
-                    field.text("container_name").into_iter().chain([(*name).to_owned()]).collect(),
-                );
+            let networks = services[owner].spec.task_template.networks.iter_mut();
+            for network in networks.filter(|it| key == "network_mode" && !it.aliases.is_empty()) {
+                let names = node.str_at("container_name").into_iter().chain([*name]);
+                add_missing(&mut network.aliases, names.map(str::to_owned).collect());
             }
         }
     }
@@ -88,7 +105,8 @@ fn set_kill_switch(field: &Field<'_>, spec: &mut ContainerSpec) {
 fn may_be_vpn(spec: &ContainerSpec) -> bool {
     let mut words = spec.env.iter().chain(&spec.command).chain(&spec.args);
     let has_exit_node = words.any(|it| it.contains("--exit-node"));
-    can_change_routes(spec.privileged, &spec.capability_add)
+    let has_tun = spec.devices.iter().any(|it| it.path_on_host == "/dev/net/tun");
+    (has_tun || can_change_routes(spec.privileged, &spec.capability_add))
         && (has_exit_node || !spec.image.contains("tailscale/tailscale"))
 }
 

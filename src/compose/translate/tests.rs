@@ -399,6 +399,7 @@ fn the_kill_switch_is_on_for_an_owner_that_may_be_a_vpn() {
     let tailscale = "image: tailscale/tailscale, cap_add: [net_admin]";
     for (keys, expected) in [
         ("image: app", false),
+        ("image: app, devices: [/dev/net/tun]", true),
         ("image: app, cap_add: [NET_ADMIN]", true),
         ("image: app, privileged: true", true),
         ("image: app, privileged: true, x-skep: {kill_switch: False}", false),
@@ -428,4 +429,16 @@ fn each_build_value_stays_one_argument() {
         "--secret=id=id,src=/srv/shop/key.txt",
     ];
     assert_eq!(build.flags, flags);
+}
+
+#[test]
+fn the_active_profiles_do_not_change_an_owner() {
+    let text = "services:
+  vpn: {image: app, container_name: tunnel}
+  a: {image: app, PROFILES network_mode: 'container:tunnel'}
+  b: {image: app, PROFILES networks: {default: {ipv4_address: 10.1.0.2}}}
+networks: {default: {ipam: {config: [{subnet: 10.1.0.0/24}]}}}";
+    let [all, some] = ["", "profiles: [extra],"].map(|it| run(&text.replace("PROFILES", it)).0);
+    assert_eq!(spec(&all, "shop_vpn"), spec(&some, "shop_vpn"));
+    assert_eq!(all.services[0].depends_on[0].service, "shop_vpn");
 }

@@ -2,6 +2,7 @@
 //! writes make room before and after.
 
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::model::image::collection::ImageNames;
 use std::io::{self, Read, Write};
 use std::sync::atomic::AtomicBool;
 
@@ -86,13 +87,14 @@ impl<'a> Images<'a> {
 
     /// Removes only untagged images unless `all` is set. Keeps the last two images that each
     /// service ran on this node, so that a rollback needs no registry. A copy for failover has no
-    /// tag, so it also keeps the untagged images that services refer to.
+    /// tag, so it also keeps the untagged images that services refer to. With `all` it keeps the
+    /// loaded ones, which no registry can replace.
     pub(crate) fn prune(
         self,
         all: bool,
         selects: &dyn Fn(&ImageRecord) -> bool,
     ) -> Result<PruneReport> {
-        let referenced = if all { BTreeSet::new() } else { self.referenced_untagged() };
+        let referenced = self.referenced(&|it| if all { it.loaded } else { it.tags.is_empty() });
         let keeps = |it: &ImageRecord| referenced.contains(&it.id) || !selects(it);
         Ok(self.store.prune(all, &keeps, &self.in_use(TaskUse::Recent))?)
     }
@@ -192,13 +194,13 @@ impl<'a> Images<'a> {
         }
     }
 
-    /// The untagged images that the current or previous spec of a service refers to. Empty if no
+    /// The selected images that the current or previous spec of a service refers to. Empty if no
     /// manager responds.
-    fn referenced_untagged(self) -> BTreeSet<Digest> {
+    fn referenced(self, selects: &dyn Fn(&ImageNames) -> bool) -> BTreeSet<Digest> {
         let images = self.store.local_images().into_iter().map(|it| it.names);
-        let untagged: Vec<_> = images.filter(|it| it.tags.is_empty()).collect();
-        let node = self.node.filter(|_| !untagged.is_empty());
-        node.and_then(|it| it.rpc().ok()?.query_image_uses(untagged).ok())
+        let selected: Vec<_> = images.filter(selects).collect();
+        let node = self.node.filter(|_| !selected.is_empty());
+        node.and_then(|it| it.rpc().ok()?.query_image_uses(selected).ok())
             .unwrap_or_default()
             .referenced
     }

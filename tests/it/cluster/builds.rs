@@ -51,7 +51,7 @@ fn compose(node: &Node, line: &str, code: i32) -> String {
     command.envs([("SKEP_BUILDER", "buildah"), ("BUILDAH_ISOLATION", "chroot")]);
     command
         .env("CONTAINERS_STORAGE_CONF", node.dir.join("storage.conf"))
-        .env("DOCKER_CONFIG", &node.dir);
+        .envs([("DOCKER_CONFIG", &node.dir), ("TMPDIR", &node.dir)]);
     let output = CommandOutput::from_output(command.output().unwrap());
     assert_eq!(output.code, code, "{line}: {output:?}");
     output.err
@@ -92,6 +92,7 @@ fn platforms_form_one_image_and_errors_say_what_to_install() {
     let platforms =
         node.api("/services/app_web")["Spec"]["TaskTemplate"]["Placement"]["Platforms"].to_string();
     assert!(platforms.contains("amd64") && platforms.contains("arm64"), "{platforms}");
+    assert!(compose(&node, "build", 0).contains("is up to date"));
 
     // No emulator has this name, and the kernel cannot run this shell.
     write_project(&node, "target: app, platforms: [linux/mips64le]");
@@ -104,4 +105,32 @@ fn platforms_form_one_image_and_errors_say_what_to_install() {
     assert!(
         CommandOutput::from_output(command.output().unwrap()).err.contains("apt install buildah")
     );
+}
+
+#[test]
+fn the_image_of_a_scheduled_job_is_kept_and_can_be_replaced() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
+    write_project(manager, "");
+    let text = "services: {job: {command: /bin/cat /page, x-skep: {schedule: '@yearly'},
+        build: {context: my source, dockerfile: Appfile, target: files}}}";
+    fs::write(manager.dir.join("compose.yaml"), text).unwrap();
+    let abandoned = manager.dir.join("skep-build-killed/image/blobs/sha256");
+    fs::create_dir_all(&abandoned).unwrap();
+    compose(manager, "up -d", 0);
+    assert!(!abandoned.exists());
+    let id = manager.ok(&["image", "inspect", "-f", "{{.Id}}", "app-job"]);
+    worker.wait("a second copy", || {
+        (worker.skep(&["image", "inspect", &id]).code == 0).then_some(())
+    });
+    // The leader copies no image to a paused node.
+    manager.ok(&["node", "update", "--availability", "pause", &cluster.id(1)]);
+    for node in [worker, manager] {
+        node.ok(&["image", "prune", "-af"]);
+        node.wait("the removal", || {
+            (node.skep(&["image", "rm", "-f", &id]).code == 0).then_some(())
+        });
+    }
+    assert!(compose(manager, "up -d", 0).contains("Updating service app_job"));
+    manager.ok(&["service", "run", "app_job"]);
 }

@@ -1,6 +1,6 @@
 //! `ipv4_address`.
 
-use super::container_names::{UP, run, start, try_run, wait_output};
+use super::container_names::{UP, inspect, run, start, try_run, wait_output};
 use super::sidecars::host_programs;
 use super::task_nodes;
 use crate::client::Docker;
@@ -71,4 +71,42 @@ fn a_wrong_address_is_refused_before_any_change() {
         assert!(refused.code == 1 && refused.err.contains(error), "{to}: {refused:?}");
     }
     assert!(!cluster.nodes[0].ok(&["network", "ls"]).contains("app_default"));
+}
+
+#[test]
+fn an_address_passes_to_another_service_only_when_it_is_free() {
+    let cluster = start(&[]);
+    let node = &cluster.nodes[0];
+    let skep = |line: &str| node.ok(&line.split(' ').collect::<Vec<_>>());
+    let services = "
+  old: {<<: *base, stop_signal: WINCH, stop_grace_period: 1s, networks: {default: {ipv4_address: 10.77.0.2}}}
+networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
+    run(&cluster, UP, services);
+    let renamed = services.replace("old:", "new:").replace("1s", "1h");
+    assert!(try_run(&cluster, UP, &renamed).err.contains("in use by service app_old"));
+    run(&cluster, &format!("{UP} --remove-orphans"), &renamed);
+
+    let stopping = inspect(node, "app_new", ".Id");
+    skep("service rm app_new");
+    let (create, network) = ("service create -d --name", "name=app_default,ip=10.77.0");
+    skep(&format!("{create} a --network {network}.2 skep/hello"));
+    node.wait("the task waits", || {
+        skep("service ps --no-trunc a").contains("app_new still has").then_some(())
+    });
+    node.ok(&["kill", &stopping]);
+    node.wait_running("a", 1);
+
+    // An automatic rollback does not take the address back.
+    let rollback = "--update-failure-action rollback --update-monitor 1h";
+    skep(&format!(
+        "service update -d {rollback} --network-rm app_default --network-add {network}.3 a"
+    ));
+    let task = node.wait("the new address", || {
+        node.tasks("a", "running").pop().filter(|it| it.to_string().contains("10.77.0.3"))
+    });
+    skep(&format!("{create} b --network {network}.2 skep/hello"));
+    node.ok(&["kill", task["ID"].as_str().unwrap()]);
+    node.wait("the update pauses", || {
+        skep("service inspect a").contains("in use by service b").then_some(())
+    });
 }

@@ -59,6 +59,7 @@ volumes: {{data: }}"
     std::fs::rename(&fail, &hold).unwrap();
     node.ok(&["service", "run", "-d", "app_backup"]);
     assert_fails(node, "service run app_backup", "still running");
+    run(&cluster, "compose -p app -f FILE restart -t 0", &services);
     std::fs::remove_file(&hold).unwrap();
     wait_for("last run succeeded");
     assert_eq!(node.ok(&["service", "logs", "--raw", "app_backup"]), "ran\nran\nran");

@@ -14,7 +14,8 @@ fn shared_namespaces_outlive_their_owner() {
     let cluster = start(&[]);
     let node = &cluster.nodes[0];
     let services = "
-  owner: {<<: *base, restart: always, ports: ['8080:80'], shm_size: 3m}
+  owner: {<<: *base, restart: always, ports: ['8080:80'], shm_size: 3m,
+    sysctls: [net.ipv4.ip_unprivileged_port_start=70, net.ipv4.conf.eth0.tag=7]}
   web:
     <<: *base
     command: [sh, -c, 'echo page >/dev/shm/index.html; exec httpd -f -h /dev/shm -p $$(hostname -i | cut -d\" \" -f1):80']
@@ -29,6 +30,12 @@ fn shared_namespaces_outlive_their_owner() {
     let assert_shared = || {
         wait_output(node, "app_owner", NAMESPACES, &namespaces);
         wait_output(node, "app_owner", "df /dev/shm/index.html", " 3072 ");
+        wait_output(
+            node,
+            "app_web",
+            "cd /proc/sys/net/ipv4; cat *port_start conf/eth0/tag",
+            "70\n7",
+        );
         let processes = wait_output(node, "app_owner", "readlink /proc/self/ns/pid", "pid");
         wait_output(node, "app_monitor", "readlink /proc/self/ns/pid", &processes);
         wait_output(node, "app_client", "wget -qO- http://owner http://web", "page\npage");
@@ -48,6 +55,8 @@ fn shared_namespaces_outlive_their_owner() {
             .contains("page")
     );
     assert!(node.fails(&["service", "scale", "app_owner=2"]).err.contains("one replica"));
+    node.ok(&["service", "rm", "app_owner"]);
+    assert!(node.api("/services/app_web")["Warnings"].to_string().contains("no longer shares"));
     run(&cluster, "compose -p app down", services);
     let shared = node.exec_root().join("shared");
     node.wait("the namespaces are removed", || {
@@ -111,6 +120,31 @@ volumes: {data: }";
     wait_for_group(&cluster, first);
 }
 
+#[test]
+fn members_without_data_follow_an_owner_that_cannot_stay() {
+    let cluster = start(&["worker"]);
+    let manager = &cluster.nodes[0];
+    let services = "
+  owner: {<<: *base, restart: always}
+  agent: {<<: *base, network_mode: 'service:owner'}
+  job: {<<: *base, command: 'true', network_mode: 'service:owner', x-skep: {schedule: '@yearly'}}";
+    run(&cluster, UP, services);
+    let first = usize::from(task_nodes(manager, "app_owner") == [cluster.id(1)]);
+    // Members wait for the first result of this check, which never comes.
+    let update = "service update -d --cap-add NET_ADMIN --health-cmd false --health-start-period 1h app_owner";
+    manager.ok(&update.split(' ').collect::<Vec<_>>());
+    manager.wait("the new owner", || manager.tasks("app_owner", "starting").pop());
+    manager.ok(&["service", "run", "-d", "app_job"]);
+    manager.wait("the job waits", || manager.tasks("app_job", "preparing").pop());
+    manager.ok(&["node", "update", "--availability", "pause", &cluster.id(first)]);
+    manager.ok(&["service", "update", "-d", "--no-healthcheck", "app_owner"]);
+    manager.wait("the members follow", || {
+        let runs = manager.api("/services/app_job")["JobStatus"]["Runs"].take();
+        (task_nodes(manager, "app_agent") == [cluster.id(1 - first)] && runs["Running"] == false)
+            .then_some(())
+    });
+}
+
 /// The binds with which a container can run this machine's programs.
 pub(super) fn host_programs() -> Vec<String> {
     let paths =
@@ -118,8 +152,9 @@ pub(super) fn host_programs() -> Vec<String> {
     paths.map(|it| format!("{it}:{it}:ro")).collect()
 }
 
-/// An OpenVPN server. Its host also has the address 10.9.0.99, and counts the packets for it.
-struct VpnServer(Child);
+/// An OpenVPN server. Its host also has the address 10.9.0.99 with a name server, and counts the
+/// packets for it.
+struct VpnServer([Child; 2]);
 
 impl VpnServer {
     /// Returns the server, and the options that its client needs too.
@@ -136,13 +171,17 @@ impl VpnServer {
         let options = format!("--dev tun0 --cipher AES-256-CBC --secret {}", key.display());
         let mut command = node.command("openvpn");
         command.args(options.split(' ')).args(["--float", "--ifconfig", "10.9.8.1", "10.9.8.2"]);
-        (Self(command.stdout(Stdio::null()).spawn().unwrap()), options)
+        let mut dns = node.command("dnsmasq");
+        dns.args("-kRz -C /dev/null --pid-file= -a 10.9.0.99 -A /example.test/10.9.7.7".split(' '));
+        (Self([command, dns].map(|mut it| it.stdout(Stdio::null()).spawn().unwrap())), options)
     }
 }
 
 impl Drop for VpnServer {
     fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).unwrap();
+        for child in &mut self.0 {
+            child.kill().and_then(|()| child.wait()).unwrap();
+        }
     }
 }
 
@@ -184,6 +223,7 @@ fn no_packet_of_a_member_bypasses_the_tunnel() {
     let assert_tunnelled = |cluster: &Cluster, event: &str| {
         let (server, before) = (&cluster.nodes[0], packets(&cluster.nodes[0], "tunnel"));
         server.wait(event, || (packets(server, "tunnel") > before + 50).then_some(()));
+        wait_output(server, "app_app", "nslookup -type=a example.test 127.0.0.11", "10.9.7.7");
         assert_eq!(packets(server, "direct"), 0, "{event}");
     };
     assert!(run(&cluster, UP, &services).err.contains("only through its tunnel"));
@@ -206,7 +246,8 @@ fn no_packet_of_a_member_bypasses_the_tunnel() {
     cluster.nodes[1].start_daemon();
     assert_tunnelled(&cluster, "a reboot");
 
-    run(&cluster, UP, &services.replace("{shared_binds", "{kill_switch: false, shared_binds"));
+    let unprotected = services.replace("{shared_binds", "{kill_switch: false, shared_binds");
+    assert!(run(&cluster, UP, &unprotected).err.contains("without its tunnel"));
     let server = &cluster.nodes[0];
     server.wait("a leak without the kill switch", || (packets(server, "direct") > 0).then_some(()));
     run(&cluster, "compose -p app down", &services);

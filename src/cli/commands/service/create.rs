@@ -6,6 +6,7 @@ use super::flags::{self, labels};
 use super::{environment, health, image, lists, payloads, progress, update};
 use crate::cli::args::create::Create;
 use crate::cli::args::service_flags::ServiceFlags;
+use crate::cli::client::data::check_feature_level;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
 use crate::cli::error::{CliError, plain};
@@ -25,6 +26,7 @@ pub(crate) fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     let ServiceFlags { detach, quiet, no_resolve_image, with_registry_auth, .. } = args.shared;
     let mut spec = spec(&args)?;
     validate_port_count(&spec)?;
+    check_feature_level(&ctx.client, &spec)?;
     let container = spec.task_template.container_spec.get_or_insert_default();
     update::warn(ctx, &environment::warnings(&container.env, &args.env))?;
     payloads::apply_changes(ctx, &mut container.secrets, &[], &args.secret)?;

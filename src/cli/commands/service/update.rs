@@ -5,6 +5,7 @@ use super::flags::{self, set};
 use super::{find, health, image, lists, networks, path, payloads, progress};
 use crate::cli::args::service::Rollback;
 use crate::cli::args::update::Update;
+use crate::cli::client::data::check_feature_level;
 use crate::cli::client::{Client, retry_on_conflict};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
@@ -31,6 +32,7 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
         apply(&mut spec, &args)?;
         networks::apply_changes(&ctx.client, &mut spec, &args.network_rm, &args.network_add)?;
         create::validate_port_count(&spec)?;
+        check_feature_level(&ctx.client, &spec)?;
         let container_spec = spec.task_template.container_spec.get_or_insert_default();
         payloads::apply_changes(
             ctx,

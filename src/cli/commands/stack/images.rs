@@ -59,7 +59,7 @@ impl<'a> Images<'a> {
             is_compose && !desired.is_built && !self.options.skipped.contains(&spec.name);
         let required = if is_required { "&requireImage=1" } else { "" };
         if policy != ResolveImage::Always {
-            if let Some(current) = current {
+            if let Some(current) = current.filter(|_| !desired.is_rebuilt) {
                 image::copy_pin(&mut spec.task_template, &current.spec.task_template);
             }
             let is_never = policy == ResolveImage::Never;

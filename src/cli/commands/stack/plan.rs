@@ -60,11 +60,10 @@ impl Plan {
             configs: &configs,
             images: Images::new(stack.defaults, options),
             with_registry_auth: options.with_registry_auth,
+            pruned: prune.iter().map(|it| &*it.id).collect::<Vec<_>>().join(","),
         };
-        let mut services = Vec::new();
-        for desired in stack.services {
-            services.extend(planner.plan(ctx, desired, &mut diagnostics)?);
-        }
+        let plans = stack.services.into_iter().map(|it| planner.plan(ctx, it, &mut diagnostics));
+        let mut services = plans.filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
         let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
         services.iter_mut().for_each(|it| it.is_skipped = options.skipped.contains(it.name()));
         services.iter_mut().for_each(keep_job_unnamed);
@@ -244,15 +243,17 @@ fn service_notes(service: &ServicePlan) -> impl Iterator<Item = String> {
 fn kill_switch_note(service: &ServicePlan) -> Option<String> {
     let is_set =
         |spec: &ServiceSpec| spec.task_template.container_spec.iter().any(|it| it.kill_switch);
-    (is_set(&service.desired.spec) && !service.current.iter().any(|it| is_set(&it.spec))).then(
-        || {
-            format!(
-                "The services in the network of {} reach the LAN and the internet only through its \
-             tunnel: see kill_switch in 'skep help sidecars'",
-                service.name()
-            )
-        },
-    )
+    let (spec, name) = (&service.desired.spec, service.name());
+    let is_shared = spec.task_template.container_spec.iter().any(|it| !it.network_mode.is_empty());
+    let (start, route) = match (service.current.iter().any(|it| is_set(&it.spec)), is_set(spec)) {
+        (false, true) => ("The", "only through its tunnel"),
+        (true, false) if is_shared => ("WARNING: from now on, the", "without its tunnel too"),
+        _ => return None,
+    };
+    Some(format!(
+        "{start} services in the network of {name} reach the LAN and the internet {route}: see \
+         kill_switch in 'skep help sidecars'"
+    ))
 }
 
 fn keeping_note(orphan: &Service) -> String {

@@ -7,6 +7,7 @@ use super::images::Images;
 use super::payloads::PayloadPlan;
 use crate::base::collections::BTreeSet;
 use crate::cli::client::Client;
+use crate::cli::client::data::check_feature_level;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::{CliError, plain};
@@ -109,6 +110,8 @@ pub(super) struct Planner<'a> {
     pub configs: &'a PayloadPlan,
     pub images: Images<'a>,
     pub with_registry_auth: bool,
+    /// The IDs of the services that the deploy removes first, separated by commas.
+    pub pruned: String,
 }
 
 impl Planner<'_> {
@@ -119,6 +122,7 @@ impl Planner<'_> {
         mut desired: Wanted,
         diagnostics: &mut Diagnostics,
     ) -> Result<Option<ServicePlan>, CliError> {
+        check_feature_level(&ctx.client, &desired.spec)?;
         let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
             if is_one_off(&current.spec.labels) {
@@ -149,7 +153,9 @@ impl Planner<'_> {
         }
         let auth = registry_auth.as_deref();
         let client = ctx.client.with_registry_auth(auth);
-        let check = |spec: &ServiceSpec, query: &str| check(&client, self.cluster, spec, query);
+        let check = |spec: &ServiceSpec, query: &str| {
+            check(&client, self.cluster, spec, query, &self.pruned)
+        };
         let check = match self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check) {
             Ok(check) => check,
             Err(CliError::Daemon { message, .. }) => {
@@ -188,6 +194,7 @@ fn check(
     cluster: &Cluster,
     spec: &ServiceSpec,
     query: &str,
+    pruned: &str,
 ) -> Result<ServiceCheck, CliError> {
     let mut request = spec.clone();
     let exists = |name: &str| PREDEFINED.contains(&name) || cluster.network(name).is_some();
@@ -195,6 +202,9 @@ fn check(
     let mut path = format!("/skep/services/check{query}");
     if cluster.service(&spec.name).is_some_and(|it| needs_replacement(&it.spec, spec)) {
         path += if query.is_empty() { "?replace=1" } else { "&replace=1" };
+    }
+    if request.task_template.networks.iter().any(|it| !it.ipv4_address.is_empty()) {
+        path += &format!("{}removed={pruned}", if path.contains('?') { '&' } else { '?' });
     }
     let mut check: ServiceCheck = client.post_json(&path, &request)?;
     if request.task_template.networks != spec.task_template.networks {

@@ -82,7 +82,7 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
             std::thread::sleep(POLL_INTERVAL);
         };
         let Some(holder) = holder else {
-            ctx.print_error(&format!("WARNING: {name} has no standby, because no task has claimed it: deploy again once a service writes to it"))?;
+            ctx.print_error(&format!("WARNING: {name} has no standby, because no task has claimed it: deploy again once a service writes to it ('skep service run' starts a scheduled job)"))?;
             continue;
         };
         // The scheduler may have put the data itself on the node that the file names.

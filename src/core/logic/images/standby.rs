@@ -53,7 +53,7 @@ pub fn is_eligible(service: &Service, node: &Node) -> bool {
         && has_devices(node, task)
 }
 
-/// The services whose images need a check. Their image has started somewhere, so it exists.
+/// The services whose images need a check. Their image has started or has a digest, so it exists.
 #[must_use]
 pub fn needs(view: &View) -> Vec<Need> {
     let need = |service: &Service| {
@@ -65,8 +65,9 @@ pub fn needs(view: &View) -> Vec<Need> {
         let eligible: BTreeSet<_> = eligible.map(|(node, _)| node.id).collect();
         let with_task = tasks.iter().filter_map(|task| task.node);
         let with_task: BTreeSet<_> = with_task.filter(|node| eligible.contains(node)).collect();
-        let is_needed = matches!(service.spec.mode, Mode::Replicated { .. })
-            && tasks.iter().any(|task| task.status.state == TaskState::Running)
+        let is_running = matches!(service.spec.mode, Mode::Replicated { .. })
+            && tasks.iter().any(|task| task.status.state == TaskState::Running);
+        let is_needed = (is_running || (service.runs().is_some() && image.contains('@')))
             && with_task.len() < COPIES.min(eligible.len())
             && Reference::parse(image).is_ok_and(|it| !it.is_hello());
         is_needed.then(|| Need { image: image.clone(), eligible, with_task })

@@ -133,7 +133,8 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot: &SlotHints) -> bool {
         mark_waiting(tx, id, TaskState::New, "created", error.to_string());
         return false;
     }
-    let placed = match (moves::blocker(tx, &task), task.node) {
+    let placed = match (moves::blocker(tx, &task).or_else(|| address_blocker(tx, &task)), task.node)
+    {
         (Some(reason), _) => Err(reason),
         (None, Some(node)) => {
             let placed = tx.nodes().place_among(&[node], &mut task, &slot.replaced);
@@ -163,6 +164,22 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot: &SlotHints) -> bool {
     }
 }
 
+/// Why the task waits, if a stopping task of another service still has its fixed address.
+fn address_blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
+    task.spec.fixed_addresses().find_map(|fixed| {
+        let mut holders = tx
+            .store
+            .tasks()
+            .filter(|it| it.service != task.service && it.addresses.contains(&fixed));
+        let holder = holders
+            .find(|it| it.is_assigned() && !it.status.state.is_terminal() && !tx.is_lost(it))?;
+        Some(format!(
+            "a task of service {} still has the address {}",
+            holder.service_name, fixed.address
+        ))
+    })
+}
+
 fn choose_node(
     tx: &mut Transaction<'_>,
     task: &mut Task,
@@ -178,7 +195,9 @@ fn choose_node(
     }
     if let Some(location) = location {
         let placed = tx.nodes().place_among(&location.nodes, task, &slot.replaced);
-        return placed.map_err(|reason| location.explain(tx, task, &reason));
+        if placed.is_ok() || !location.is_preference {
+            return placed.map_err(|reason| location.explain(tx, task, &reason));
+        }
     }
     let preferred = volumes::group_nodes(tx);
     if !preferred.is_empty()

@@ -13,11 +13,12 @@ const HISTORY_MAX: usize = 1_000;
 /// means unlimited.
 pub fn limit(spec: &ServiceSpec, cluster_limit: i64) -> usize {
     let attempts = spec.task.restart.max_attempts;
-    let requested = if attempts > 0 {
-        usize::try_from(attempts.saturating_add(1))
-    } else {
-        usize::try_from(cluster_limit)
-    };
+    let requested =
+        if attempts > 0 && (spec.schedule.is_none() || attempts >= cluster_limit.cast_unsigned()) {
+            usize::try_from(attempts.saturating_add(1))
+        } else {
+            usize::try_from(cluster_limit)
+        };
     requested.map_or(HISTORY_MAX, |requested| requested.min(HISTORY_MAX))
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn job_status(
     }
     let mut job = last.unwrap_or_default();
     if old.is_none_or(|it| it.spec.schedule != spec.schedule || it.spec.stopped) {
-        job.runs.handled_until = now;
+        job.runs.restart_at(now);
     }
     let Some(old) = old else { return Ok(Some(job)) };
     job.runs.is_running |= store.tasks_of_service(old.id).any(|it| it.is_active());
@@ -92,6 +92,11 @@ pub(super) fn advance(
         return !std::mem::replace(&mut job(tx).runs.is_overdue, true);
     }
     let recent = Wall(now.wall.0.saturating_sub(LATE_AFTER.0));
+    let runs = &mut job(tx).runs;
+    if due < recent && (due..=now.wall).contains(&runs.rewound_from) {
+        runs.handled_until = runs.rewound_from;
+        return true;
+    }
     let regular = tx.service().spec.schedule.as_ref().and_then(|it| it.next_after(recent));
     let missed = missed.unwrap_or(now.mono);
     if let Some(regular) = regular.filter(|it| now.wall < *it && now.mono < missed + CATCH_UP_DELAY)
@@ -147,6 +152,7 @@ fn finish_run(tx: &mut Transaction<'_>) {
         handled_until: job.runs.handled_until.max(end),
         has_failed,
         last_success: if has_failed { job.runs.last_success } else { Some(job.last_execution) },
+        rewound_from: job.runs.rewound_from,
         ..Runs::default()
     };
 }
@@ -158,7 +164,10 @@ fn rewind(tx: &mut Transaction<'_>, timers: &mut Timers, wake: &mut WakeTime) {
     timers.behind = is_behind.then(|| timers.behind.unwrap_or(now.mono));
     match timers.behind.map(|since| since + REWIND_DELAY) {
         Some(at) if now.mono < at => wake.at(at),
-        Some(_) => (job(tx).runs.handled_until, timers.behind) = (now.wall, None),
+        Some(_) => {
+            job(tx).runs.restart_at(now.wall);
+            timers.behind = None;
+        }
         None => {}
     }
 }

@@ -488,10 +488,18 @@ fn restore_previous_spec(
     let service = tx.service();
     let spec = service.previous_spec.clone().ok_or("there is no previous spec")?;
     allocator::check_networks(tx.store, &spec).map_err(|error| error.to_string())?;
+    let store = tx.store;
+    allocator::fixed::check(
+        &spec,
+        &mut store.networks(),
+        &mut store.services(),
+        &mut store.tasks(),
+    )?;
     tx.store.check_files(&spec.task.container)?;
     let ports = allocator::ports(tx.store, &spec, service.id, &service.ports);
     let ports = ports.map_err(|error| error.to_string())?;
     let service = tx.service_mut();
+    service.vips = allocator::fixed::vips_after_update(service, &spec);
     service.spec = *spec;
     service.previous_spec = None;
     service.ports = ports;

@@ -154,6 +154,12 @@ pub fn rebuild(
             objects.push(Object::Node(Box::new(node)));
         }
     }
+    // The runs since the backup may have taken place, and the user may still be importing data.
+    for service in store.services().filter(|it| it.runs().is_some()) {
+        let mut service = Service::clone(service);
+        service.job.get_or_insert_default().runs.restart_at(now);
+        objects.push(Object::Service(Box::new(service)));
+    }
     objects.extend(store.resources().filter_map(|it| fail_move(store, it)).flatten());
     objects.push(to_object(store, &record, ResourceId(manager.id.0))?);
     objects.push(Object::Node(Box::new(manager)));

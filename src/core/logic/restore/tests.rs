@@ -528,3 +528,12 @@ fn a_returning_task_does_not_take_back_a_bind_source_that_was_promoted_after_the
         assert_eq!(active(&store).contains(&TaskId::new(11)), !is_after_restore);
     }
 }
+
+#[test]
+fn no_scheduled_run_is_made_up() {
+    let mut job = Service { job: Some(<_>::default()), ..fixture::service(2, "job") };
+    job.spec.schedule = fixture::schedule("@hourly");
+    let store = restored(vec![Object::Service(Box::new(job))]);
+    let next = store.service(ServiceId::new(2)).unwrap().next_run();
+    assert_eq!(next, Some(Wall(Span::from_secs(7_200).0)));
+}

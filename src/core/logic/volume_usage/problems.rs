@@ -38,6 +38,18 @@ fn of_runs(service: &Service) -> Option<String> {
     })
 }
 
+/// A member keeps running after the loss of its owner, but has no network.
+fn of_owner(view: &View, service: &Service) -> Option<String> {
+    let sharing = service.spec.task.sharing();
+    let missing = sharing.joined().filter(|_| !service.spec.stopped).find(|name| {
+        let owner = view.services.iter().find(|it| it.spec.name == **name);
+        owner.is_none_or(|it| !sharing.is_offered_by(name, it.spec.task.sharing()))
+    })?;
+    Some(format!(
+        "service {missing} no longer shares its namespaces: deploy both together, or remove this one"
+    ))
+}
+
 /// The causes and remedies for each service that has any, by the service's name.
 #[must_use]
 pub fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
@@ -63,7 +75,11 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
     }
     let mut found: BTreeMap<_, Vec<_>> =
         found.into_iter().map(|(name, texts)| (name, texts.into_iter().collect())).collect();
-    for (service, text) in view.services.iter().filter_map(|it| Some((it, of_runs(it)?))) {
+    for (service, text) in view
+        .services
+        .iter()
+        .filter_map(|it| Some((it, of_owner(view, it).or_else(|| of_runs(it))?)))
+    {
         found.entry(service.spec.name.as_str()).or_default().push(text);
     }
     for service in &view.services {

@@ -139,7 +139,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], level: u32) -> Option<T> {
 
 /// The lowest level at which a node can receive `value`.
 #[must_use]
-pub(crate) fn required_level<T: Serialize>(value: &T) -> u32 {
+pub fn required_level<T: Serialize>(value: &T) -> u32 {
     encode(value, BASE_LEVEL).map_or(u32::MAX, |encoded| encoded.level)
 }
 

@@ -35,6 +35,18 @@ pub struct Runs {
     pub has_failed: bool,
     /// When the last successful run started.
     pub last_success: Option<Wall>,
+    /// The value of `handled_until` before it last went back. That clock may have been the right one.
+    pub rewound_from: Wall,
+}
+
+impl Runs {
+    /// Continues the schedule from `now`.
+    pub(crate) fn restart_at(&mut self, now: Wall) {
+        if now < self.handled_until {
+            self.rewound_from = self.handled_until;
+        }
+        self.handled_until = now;
+    }
 }
 
 impl Schedule {

@@ -11,7 +11,6 @@ use crate::model::image::platform::Platform;
 
 /// The variable that chooses the builder.
 const VARIABLE: &str = "SKEP_BUILDER";
-const NO_CACHE: &str = "--no-cache";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Builder {
@@ -98,19 +97,11 @@ impl Builder {
         if !status.success() {
             return Err(self.failed(&format!("{status}{}", emulation_hint(platform))));
         }
-        let id = std::fs::read_to_string(&id_file).map_err(file_error(&id_file))?.trim().to_owned();
-        if build.flags.iter().any(|it| it == NO_CACHE)
-            || !self.has_other_architecture(&id, platform)
-        {
-            return Ok(id);
-        }
-        // Older builders ignore the platform when they look up a step after `FROM scratch`.
-        let mut uncached = build.clone();
-        uncached.flags.push(NO_CACHE.to_owned());
-        self.build(&uncached, tag, platform, directory)
+        Ok(std::fs::read_to_string(&id_file).map_err(file_error(&id_file))?.trim().to_owned())
     }
 
-    fn has_other_architecture(self, id: &str, platform: &Platform) -> bool {
+    /// Older builders ignore the platform when they look up a step after `FROM scratch` in their cache.
+    pub(super) fn has_other_architecture(self, id: &str, platform: &Platform) -> bool {
         let format =
             if self == Self::Buildah { "{{.OCIv1.Architecture}}" } else { "{{.Architecture}}" };
         let output =

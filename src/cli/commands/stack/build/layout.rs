@@ -20,6 +20,8 @@ const OCI: &str = "application/vnd.oci.image";
 /// Removes its directory when it is dropped.
 pub(super) struct Layout {
     directory: PathBuf,
+    /// Keeps other commands from removing the directory.
+    _lock: File,
     /// The entries of `index.json`.
     manifests: Vec<Value>,
 }
@@ -57,9 +59,12 @@ impl Layout {
     pub(super) fn create() -> Result<Self, CliError> {
         // `/tmp` may be in memory.
         let parent = PathBuf::from(std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into()));
+        remove_abandoned(&parent);
         let created = nix::unistd::mkdtemp(&parent.join("skep-build-XXXXXX"));
         let directory = created.map_err(io::Error::from).map_err(file_error(&parent))?;
-        let layout = Self { directory, manifests: Vec::new() };
+        let lock = File::open(&directory).and_then(|it| it.lock_shared().map(|()| it));
+        let layout =
+            Self { _lock: lock.map_err(file_error(&parent))?, directory, manifests: Vec::new() };
         fs::create_dir_all(layout.blobs()).map_err(file_error(&parent))?;
         Ok(layout)
     }
@@ -170,6 +175,23 @@ impl Drop for Layout {
             "cannot remove {}",
             self.directory.display()
         );
+    }
+}
+
+/// Removes the layouts of commands that a signal has ended. A layout gets `image` after its lock.
+fn remove_abandoned(parent: &Path) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if entry
+            .file_name()
+            .to_str()
+            .and_then(|it| it.strip_prefix("skep-build-"))
+            .is_some_and(|it| it.len() == 6)
+            && path.join("image/blobs/sha256").exists()
+            && File::open(&path).is_ok_and(|it| it.try_lock().is_ok())
+        {
+            log_err!(debug, fs::remove_dir_all(&path), "cannot remove {}", path.display());
+        }
     }
 }
 

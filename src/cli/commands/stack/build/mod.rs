@@ -55,7 +55,8 @@ pub(super) fn run(
         built.insert(image);
     }
     for service in &mut stack.services {
-        service.is_built |= built.contains(&tag(service));
+        service.is_rebuilt = built.contains(&tag(service));
+        service.is_built |= service.is_rebuilt;
     }
     Ok(())
 }
@@ -163,7 +164,13 @@ fn build_and_load(
     // A deploy never goes back to an older image, but a build from the cache has its old date.
     let created = now_micros().max(parse_micros(&local.created).unwrap_or(0) + 1_000_000);
     for (id, platform) in ids.iter().zip(platforms) {
-        let mut exported = builder.export(id, &mut |archive| layout.read(archive))?;
+        let mut id = id.clone();
+        if builder.has_other_architecture(&id, platform) {
+            let mut uncached = build.clone();
+            uncached.flags.push("--no-cache".to_owned());
+            id = builder.build(&uncached, &image, platform, layout.directory())?;
+        }
+        let mut exported = builder.export(&id, &mut |archive| layout.read(archive))?;
         exported.set_metadata(created, (LABEL_BUILD, &ids.join(",")));
         layout.add(exported, &image, platform)?;
     }

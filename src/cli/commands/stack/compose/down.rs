@@ -19,7 +19,7 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
     let mut removed = Vec::new();
     for service in &project.services {
         let key = key_of(&service.spec);
-        let is_inactive = project.file.iter().any(|it| it.inactive.iter().any(|it| it == key));
+        let is_inactive = project.file.iter().any(|it| it.inactive.contains_key(key));
         let is_orphan = !is_inactive
             && project.file.iter().any(|it| it.root.entries_at("services").all(|it| it.0 != key));
         if project.selects(key) || (is_orphan && args.remove_orphans) {

@@ -131,7 +131,8 @@ pub(super) fn restart(
         };
         project.services.iter().filter(follows).map(|it| it.spec.name.clone()).collect()
     });
-    let services = startable(project, &names)?;
+    let mut services = startable(project, &names)?;
+    services.retain(|it| it.runs().is_none());
     if args.timeout.is_some() {
         stop(ctx, &project.name, services, args.timeout)?;
     }

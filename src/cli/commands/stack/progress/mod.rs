@@ -129,7 +129,10 @@ impl Progress {
     /// Evaluates a snapshot taken at `now`, in milliseconds.
     pub(super) fn step(&mut self, now: u64, service: &Service, snapshot: &Snapshot) {
         if let Some(text) = schedule::describe(service) {
-            (self.started, self.ready, self.converged, self.summary) = (true, true, true, text);
+            // The text counts down, and each change would be printed.
+            if !self.converged {
+                (self.started, self.ready, self.converged, self.summary) = (true, true, true, text);
+            }
             return;
         }
         let slots = snapshot.slots(service);

@@ -169,7 +169,9 @@ impl Group {
     pub(super) fn check_updates(&self, tx: &Transaction<'_>) -> Result<(), String> {
         for service in self.tasks.iter().filter_map(|task| tx.store.service(task.service)) {
             let mut tasks = tx.store.tasks_of_service(service.id);
-            if tasks.any(|task| task.is_active() && task.is_outdated(service)) {
+            if service.runs().is_none()
+                && tasks.any(|task| task.is_active() && task.is_outdated(service))
+            {
                 let name = &service.spec.name;
                 return Err(format!(
                     "the update of service {name} is not complete: wait for it, or run 'skep \

@@ -188,7 +188,8 @@ fn check_holds(tx: &Transaction<'_>, record: &Standby, holder: NodeId) -> Option
 /// A switchover would replace a working task with one whose spec is untested, or is known to fail.
 fn check_updates(tx: &Transaction<'_>, record: &Standby) -> Option<String> {
     tx.store.tasks_of_node(record.copied.holder).filter(|it| it.is_active()).find_map(|task| {
-        let service = tx.service_of(task).filter(|it| task.is_outdated(it))?;
+        let service =
+            tx.service_of(task).filter(|it| task.is_outdated(it) && it.runs().is_none())?;
         let text = format!(
             "the update of service {} is not complete: wait for it, or roll it back",
             service.spec.name

@@ -30,6 +30,8 @@ pub(in crate::logic::orchestrator) struct Location {
     name: Option<String>,
     /// Never empty.
     pub nodes: Vec<NodeId>,
+    /// Only the task's own members are there. They follow it if it has to run elsewhere.
+    pub is_preference: bool,
 }
 
 /// The services that share local data with one service, and all their data.
@@ -92,7 +94,7 @@ fn locate_owner(tx: &Transaction<'_>, name: &Name, task: &Task) -> Result<Locati
     let current = placed.max_by_key(|it| (it.desired, it.status.state, it.meta.created));
     let node = current.and_then(|it| it.node).ok_or_else(|| format!("{subject} is not running"))?;
     let description = format!("{subject} is on {}", node_name(tx, node, ""));
-    Ok(Location { description, name: None, nodes: vec![node] })
+    Ok(Location { description, name: None, nodes: vec![node], is_preference: false })
 }
 
 /// The nodes that satisfy the constraints of all services in the task's group, if it has any.
@@ -117,19 +119,24 @@ pub(in crate::logic::orchestrator) fn group_members<'a>(
 /// node. Returns whether there were any.
 pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
     let mode = tx.service().spec.mode;
+    let awaits_owner = |task: &Task| {
+        task.spec.sharing().joined().next().is_some() && task.status.state < TaskState::Starting
+    };
     let is_separated = |task: &Task| {
         task.is_active()
             && task.is_assigned()
             && !tx.is_lost(task)
             && !tx.is_outdated(task)
-            && follows_group(&task.spec, mode)
+            && (follows_group(&task.spec, mode) || awaits_owner(task))
             && !is_on_claimed_node(tx, task)
-            && locate(tx, task).ok().flatten().is_some_and(|location| {
-                location
-                    .nodes
-                    .iter()
-                    .all(|node| Some(*node) != task.node && accepts_tasks(tx, *node))
-            })
+            && locate(tx, task).ok().flatten().filter(|it| !it.is_preference).is_some_and(
+                |location| {
+                    location
+                        .nodes
+                        .iter()
+                        .all(|node| Some(*node) != task.node && accepts_tasks(tx, *node))
+                },
+            )
     };
     let stopped: Vec<_> = ids.iter().filter(|id| tx.task(**id).is_some_and(is_separated)).collect();
     stopped.iter().for_each(|id| tx.set_desired(**id, TaskState::Shutdown));
@@ -140,7 +147,7 @@ impl Location {
     fn of(tx: &Transaction<'_>, name: &str, nodes: Vec<NodeId>) -> Option<Self> {
         let host = node_name(tx, *nodes.first()?, name);
         let description = format!("{} is on {host}", volume::describe(name));
-        Some(Self { description, name: Some(name.to_owned()), nodes })
+        Some(Self { description, name: Some(name.to_owned()), nodes, is_preference: false })
     }
 
     /// Keeps only the nodes that are also in `nodes`. Returns false, and keeps all, if none is.
@@ -235,7 +242,14 @@ impl<'a> Group<'a> {
         let subject = if task.spec.sharing().is_used() { "namespaces" } else { "data" };
         let description = format!("it shares {subject} with service {service} on {host}");
         let nodes = placed.iter().map(|(node, _)| *node).collect();
-        Some(Location { description, name: None, nodes })
+        let joins =
+            |it: &&Service| it.spec.task.sharing().joined().any(|it| *it == task.service_name);
+        Some(Location {
+            description,
+            name: None,
+            nodes,
+            is_preference: self.others.iter().all(joins),
+        })
     }
 }
 
@@ -247,7 +261,7 @@ fn pinned_node(tx: &Transaction<'_>) -> Option<Location> {
     let node: NodeId = text.parse().ok()?;
     let host = tx.store.node(node).map_or_else(|| format!("node {node}"), |it| it.display_name());
     let description = format!("the service's files are on {host}");
-    Some(Location { description, name: None, nodes: vec![node] })
+    Some(Location { description, name: None, nodes: vec![node], is_preference: false })
 }
 
 fn accepts_tasks(tx: &Transaction<'_>, id: NodeId) -> bool {
