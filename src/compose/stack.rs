@@ -82,7 +82,7 @@ pub struct Service {
 }
 
 /// How to build a service's image.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Build {
     /// An absolute path or a URL.
     pub context: String,

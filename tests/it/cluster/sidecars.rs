@@ -24,7 +24,10 @@ fn shared_namespaces_outlive_their_owner() {
     ipc: service:owner
   monitor: {<<: *base, pid: 'service:owner', network_mode: 'service:web'}
   client: {<<: *base}";
+    // The port passes from the member to its new owner in one deploy.
+    run(&cluster, UP, "\n  web: {<<: *base, ports: ['8080:80']}");
     run(&cluster, UP, services);
+    assert!(!run(&cluster, UP, services).err.contains("Updating"));
     let (web, namespaces) =
         (inspect(node, "app_web", ".Id"), wait_output(node, "app_web", NAMESPACES, ""));
     let assert_shared = || {
@@ -143,6 +146,23 @@ fn members_without_data_follow_an_owner_that_cannot_stay() {
         (task_nodes(manager, "app_agent") == [cluster.id(1 - first)] && runs["Running"] == false)
             .then_some(())
     });
+}
+
+#[test]
+fn a_new_group_avoids_the_standby_of_its_removed_volume() {
+    let cluster = start(&["worker"]);
+    let manager = &cluster.nodes[0];
+    let services = "
+  owner: {<<: *base, ON_0}
+  db: {<<: *base, network_mode: 'service:owner', volumes: ['data:/data']}
+volumes: {data: }";
+    // With this service, the scheduler prefers the worker.
+    run(&cluster, "compose -p other -f FILE up -d", "\n  busy: {<<: *base, ON_0}");
+    run(&cluster, UP, services);
+    manager.ok(&["volume", "standby", "add", "--max-pause", "20s", "app_data"]);
+    run(&cluster, "compose -p app -f FILE down -v", services);
+    run(&cluster, UP, &services.replace(", ON_0", ""));
+    assert_eq!(task_nodes(manager, "app_db"), [cluster.id(0)]);
 }
 
 /// The binds with which a container can run this machine's programs.

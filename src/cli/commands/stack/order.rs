@@ -6,6 +6,7 @@ use super::services::ServicePlan;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::service::{PortConfig, Service};
+use crate::model::service::sharing::SERVICE_PREFIX;
 
 /// Reports published ports that are taken. If a service of the stack gives up a port that another
 /// one takes, the first is written first. `existing` excludes the services that the deploy removes.
@@ -23,7 +24,7 @@ pub(super) fn check_ports(
             holders.entry(port.published_port).or_default().push(holder);
         }
     }
-    for service in services {
+    for service in &mut *services {
         let ports = service.desired.spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
         let mut reported = BTreeSet::new();
         for port in ports.filter(|port| port.published_port != 0) {
@@ -44,6 +45,16 @@ pub(super) fn check_ports(
             }
             others.push((name.clone(), port.clone(), true));
         }
+    }
+    for at in 0..services.len() {
+        let member = &services[at];
+        let container = member.desired.spec.task_template.container_spec.as_ref();
+        let owner = container.and_then(|it| it.network_mode.strip_prefix(SERVICE_PREFIX));
+        let takes_port = |it: &&ServicePlan| {
+            Some(it.name()) == owner && it.port_predecessors.contains(member.name())
+        };
+        services[at].port_successor =
+            services.iter().find(takes_port).map(|it| it.name().to_owned());
     }
 }
 
@@ -68,7 +79,7 @@ pub(super) fn sort(
     while !services.is_empty() {
         let before = sorted.len();
         sorted.extend(services.extract_if(.., |service| {
-            let dependencies = service.desired.depends_on.iter().map(|it| &it.service);
+            let dependencies = service.awaited().map(|it| &it.service);
             let is_unblocked =
                 !dependencies.chain(&service.port_predecessors).any(|name| waiting.contains(name));
             is_unblocked && waiting.remove(service.name())

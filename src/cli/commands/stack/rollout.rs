@@ -128,7 +128,7 @@ impl<'a> Rollout<'a> {
             return Readiness::Ready;
         }
         let ports = service.port_predecessors.iter().map(|name| (name, None, true));
-        let dependencies = service.desired.depends_on.iter();
+        let dependencies = service.awaited();
         let dependencies = dependencies.map(|it| (&it.service, Some(it.condition), it.required));
         let mut readiness = Readiness::Ready;
         for (name, condition, required) in ports.chain(dependencies) {

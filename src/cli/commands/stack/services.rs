@@ -12,7 +12,7 @@ use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::Service as Wanted;
+use crate::compose::stack::{Dependency, Service as Wanted};
 use crate::model::compose_labels::{is_compose, is_one_off};
 use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
@@ -32,6 +32,8 @@ pub(super) struct ServicePlan {
     pub registry_auth: Option<String>,
     /// Services that must be written first, because they give up a port that this one takes.
     pub port_predecessors: BTreeSet<String>,
+    /// The owner of its network, if that takes one of its ports. Only its task waits for that service.
+    pub port_successor: Option<String>,
     /// The spec is written even if it is unchanged, because its last rollout failed.
     pub retry: bool,
     /// The command does not name the service, so it is not written.
@@ -48,6 +50,14 @@ impl ServicePlan {
     /// Whether the constraints in the file admit the node with this ID.
     pub(super) fn admits(&self, node: &str) -> bool {
         self.eligible_nodes.iter().any(|it| it == node)
+    }
+
+    /// The dependencies that its write waits for.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &Dependency> {
+        self.desired
+            .depends_on
+            .iter()
+            .filter(|it| Some(&it.service) != self.port_successor.as_ref())
     }
 
     pub(super) fn needs_write(&self) -> bool {

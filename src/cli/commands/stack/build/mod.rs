@@ -10,7 +10,7 @@ use self::builder::Builder;
 use self::layout::Layout;
 use super::options::{BuildPolicy, DeployOptions};
 use super::services::{container, image_of};
-use crate::base::collections::BTreeSet;
+use crate::base::collections::BTreeMap;
 use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
@@ -34,12 +34,16 @@ pub(super) fn run(
     stack: &mut Stack,
     options: &DeployOptions,
 ) -> Result<(), CliError> {
-    let (mut builder, mut built) = (None, BTreeSet::new());
+    let (mut builder, mut built) = (None, BTreeMap::new());
     for service in
         dependencies_first(stack).into_iter().filter(|it| !options.skipped.contains(&it.spec.name))
     {
         let (image, Some(build)) = (tag(service), &service.build) else { continue };
-        if built.contains(&image) || !is_due(&ctx.client, service, build, options)? {
+        if built.get(&image).is_some_and(|first| first != build) {
+            let name = &service.spec.name;
+            ctx.print_error(&format!("WARNING: {name} uses another service's build of {image}: give it its own image name"))?;
+        }
+        if built.contains_key(&image) || !is_due(&ctx.client, service, build, options)? {
             continue;
         }
         let platforms = platforms(&ctx.client, stack, &image, build)?;
@@ -52,10 +56,10 @@ pub(super) fn run(
             build_and_load(ctx, builder, service, build, &platforms)
                 .map_err(|error| plain(format!("cannot build {image}: {error}")))?;
         }
-        built.insert(image);
+        built.insert(image, build.clone());
     }
     for service in &mut stack.services {
-        service.is_rebuilt = built.contains(&tag(service));
+        service.is_rebuilt = built.contains_key(&tag(service));
         service.is_built |= service.is_rebuilt;
     }
     Ok(())

@@ -288,7 +288,15 @@ fn shared_nodes(tx: &Transaction<'_>, name: &str, task: &Task) -> Vec<NodeId> {
     }
     let is_usable =
         |id: &NodeId| is_available(tx, *id) && allows(tx, task, *id) && !is_remote(tx, *id, name);
-    copies(tx, name).filter(is_usable).collect()
+    let usable: Vec<_> = copies(tx, name).filter(is_usable).collect();
+    if usable.is_empty() { standby_holder(tx, name, task).into_iter().collect() } else { usable }
+}
+
+/// A new volume must not land on its standby's node, which may also have released files.
+fn standby_holder(tx: &Transaction<'_>, name: &str, task: &Task) -> Option<NodeId> {
+    let holders = tx.standbys().iter().filter(|it| it.covers(name)).map(|it| it.copied.holder);
+    let mut holders = holders.filter(|node| !tx.volume(name).released.contains(node));
+    holders.find(|node| accepts_tasks(tx, *node) && allows(tx, task, *node))
 }
 
 /// The nodes on which the task finds the data. Empty if it may start with a new volume.
@@ -326,11 +334,8 @@ fn nodes_with_data(
     local.retain(|node| data.makes_claim || is_available(tx, *node));
     let newest = local.iter().map(|node| generation_on(tx, *node, name)).max();
     local.retain(|node| Some(generation_on(tx, *node, name)) == newest);
-    // A new volume must not land on its standby's node, which may also have released files.
     if local.is_empty() {
-        let holders = tx.standbys().iter().filter(|it| it.covers(name)).map(|it| it.copied.holder);
-        let mut holders = holders.filter(|node| !tx.volume(name).released.contains(node));
-        local.extend(holders.find(|node| accepts_tasks(tx, *node) && allows(tx, task, *node)));
+        local.extend(standby_holder(tx, name, task));
     }
     Ok(local)
 }
