@@ -70,7 +70,13 @@ fn prune_frees_what_df_reports_and_keeps_what_services_need() {
     assert_eq!(run(manager, "service logs --raw done"), "history");
 
     let pruned = Docker::on(manager).ok(&["system", "prune", "-af"]);
-    let expected = "Deleted Networks:\nunused\n\nDeleted Images:\n";
-    assert!(pruned.starts_with(expected) && pruned.contains("untagged: busybox:1\n"), "{pruned}");
+    assert!(pruned.starts_with("Deleted Networks:\nunused\n\n"), "{pruned}");
+    assert!(!pruned.contains("busybox"), "services name the loaded image: {pruned}");
+    run(manager, "service rm done live");
+    let pruned = Docker::on(manager).ok(&["system", "prune", "-af"]);
+    assert!(
+        pruned.starts_with("Deleted Images:\n") && pruned.contains("untagged: busybox:1\n"),
+        "{pruned}"
+    );
     run(manager, "service rollback -d idle");
 }

@@ -159,9 +159,11 @@ volumes: {data: }";
     // With this service, the scheduler prefers the worker.
     run(&cluster, "compose -p other -f FILE up -d", "\n  busy: {<<: *base, ON_0}");
     run(&cluster, UP, services);
+    let services = &services.replace(", ON_0", "");
+    run(&cluster, UP, services);
     manager.ok(&["volume", "standby", "add", "--max-pause", "20s", "app_data"]);
     run(&cluster, "compose -p app -f FILE down -v", services);
-    run(&cluster, UP, &services.replace(", ON_0", ""));
+    run(&cluster, UP, services);
     assert_eq!(task_nodes(manager, "app_db"), [cluster.id(0)]);
 }
 
