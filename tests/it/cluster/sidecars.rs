@@ -165,6 +165,10 @@ volumes: {data: }";
     run(&cluster, "compose -p app -f FILE down -v", services);
     run(&cluster, UP, services);
     assert_eq!(task_nodes(manager, "app_db"), [cluster.id(0)]);
+    // A constraint overrides that.
+    run(&cluster, "compose -p app -f FILE down -v", services);
+    run(&cluster, UP, &services.replace("{<<: *base}", "{<<: *base, ON_1}"));
+    assert_eq!(task_nodes(manager, "app_db"), [cluster.id(1)]);
 }
 
 /// The binds with which a container can run this machine's programs.

@@ -19,6 +19,7 @@ use crate::model::compose_labels::{self, is_one_off};
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::volume::BindClaim;
+use crate::model::service::sharing::SERVICE_PREFIX;
 
 /// The changes of one deploy, in the order in which they are applied.
 #[derive(Default)]
@@ -257,7 +258,17 @@ fn kill_switch_note(service: &ServicePlan) -> Option<String> {
 }
 
 fn keeping_note(orphan: &Service) -> String {
-    format!("Keeping service {}, which is not in the file: --prune removes it", orphan.spec.name)
+    let is_member = orphan
+        .spec
+        .task_template
+        .container_spec
+        .iter()
+        .any(|it| it.network_mode.starts_with(SERVICE_PREFIX));
+    let risk = if is_member { " and may lose its shared network" } else { "" };
+    format!(
+        "Keeping service {}, which is not in the file{risk}: --prune removes it",
+        orphan.spec.name
+    )
 }
 
 /// Adapts the remedies to the command that the user has typed.

@@ -334,7 +334,8 @@ fn nodes_with_data(
     local.retain(|node| data.makes_claim || is_available(tx, *node));
     let newest = local.iter().map(|node| generation_on(tx, *node, name)).max();
     local.retain(|node| Some(generation_on(tx, *node, name)) == newest);
-    if local.is_empty() {
+    // A member has no choice, and its owner has already preferred that node.
+    if local.is_empty() && task.spec.sharing().joined().next().is_none() {
         local.extend(standby_holder(tx, name, task));
     }
     Ok(local)
