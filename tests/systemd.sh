@@ -37,7 +37,7 @@ inside() {
   goes_on "$before" "an upgrade"
   curl -sf http://127.0.0.1:9323/metrics >/dev/null || die "the metrics listener did not survive the upgrade"
 
-  printf '#!/bin/sh\n[ "$1" = --version ] && echo skep version 9 && exit\n[ "$1" = --feature-level ] && echo 9 && exit\nexit 1\n' >/tmp/bad
+  printf '#!/bin/sh\n[ "$1" = --version ] && echo skep version 9 && exit\n[ "$1" = --feature-level ] && echo 99 && exit\nexit 1\n' >/tmp/bad
   said=$(skep upgrade /tmp/bad 2>&1) && die "a program that does not start was taken: $said"
   [[ $said = *"skep 9 did not become ready"*"rolled back"* ]] || die "not told: $said"
   cmp /tmp/new /usr/local/bin/skep && systemctl is-active -q skep || die "the old program does not run again"

@@ -98,7 +98,7 @@ fn settings_apply_from_init_through_upgrades_to_uninstall() {
         assert_eq!(host.daemon_pid(), pid, "the daemon must keep running");
     };
     let other = node.dir.join("other");
-    let answers = "--version) echo skep version 9;; --feature-level) echo 9;;";
+    let answers = "--version) echo skep version 9;; --feature-level) echo 99;;";
     script(node, &other, &format!("case $1 in {answers} *) echo obsolete key >&2; exit 1;; esac"));
     assert_refused(other.to_str().unwrap(), "nothing was changed: obsolete key");
     host.configure(r#""debug": 1"#);

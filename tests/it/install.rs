@@ -138,7 +138,7 @@ fn upgrade_keeps_tasks_running_and_rolls_back_on_failure() {
     let bad = node.dir.join("bad");
     // The user's terminal closes at that moment, which must not leave the host without a daemon.
     let fail = "kill -HUP $PPID; kill -INT $PPID; kill -TERM $PPID; echo no good >&2; exit 1";
-    let queries = "--version) echo skep version 9;; --feature-level) echo 9;;";
+    let queries = "--version) echo skep version 9;; --feature-level) echo 99;;";
     let text = format!("case $1 in {queries} *) {fail};; esac");
     script(&node, &bad, &text);
     let refused = run(&node, &program, &["upgrade", bad.to_str().unwrap()], &data);
