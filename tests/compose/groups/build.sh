@@ -11,6 +11,8 @@ RUN echo "$WORD" >/built
 COPY page /page
 FROM scratch
 DOCKERFILE
+# The sides run at the same time, and would take steps from each other's cache.
+sed -i "2a LABEL side=$side" source/Appfile
 check missing_image 1 status compose up -d --no-build
 step compose up -d
 check arguments 'a b' inside app 'cat /built'
