@@ -330,4 +330,5 @@ fn a_stalled_log_neither_stalls_the_event_loop_nor_loses_its_lines() {
         pipe.read_to_string(&mut log).unwrap_err();
         log.contains("the host is shutting down").then_some(())
     });
+    node.wait("the daemon exits", || node.daemon_has_exited().then_some(()));
 }
