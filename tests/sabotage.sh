@@ -57,6 +57,7 @@ for bug in "${!names[@]}"; do
   name=${names[bug]} expect=${expected[bug]} output=$work/$bug.txt
   [[ $name == *"${1:-}"* ]] || continue
   read -r test seed faults <<<"${tests[bug]}"
+  plan="$seed $faults"
   if [ -n "$seed" ] && finds_bug NO_SHRINK=1 "$seed" ${faults:+"$faults"}; then
     say "found     $name: ${found:0:100}"
   elif finds_bug NO_SHRINK=1 SEED_START=0 SEEDS="${SEEDS:-2000}"; then
@@ -67,6 +68,11 @@ for bug in "${!names[@]}"; do
   else
     say "MISSED    $name: see $output"
     missed+=("$name")
+    continue
   fi
+  # A plan that fails anyway proves nothing about the bug, and tests/run.sh replays it.
+  read -ra settings <<<"$plan"
+  env NO_SHRINK=1 "${settings[@]}" "$simulator" --exact "$test" >"$output" 2>&1 ||
+    die "$test $plan also fails without the planted bug: see $output"
 done
 [ ${#missed[@]} = 0 ] || die "${#missed[@]} bugs were not found"

@@ -150,9 +150,17 @@ impl World {
     pub(super) fn release_lost_volume(&mut self) -> Option<Command> {
         let name = self.lost_volume()?;
         self.volume_data.released.insert(name.clone());
-        let choice =
-            self.old_holder(&name).map(|node| ClaimCommand::Choose { name: name.clone(), node });
+        let node = self.old_holder(&name).or_else(|| self.newest_of_several_copies(&name));
+        let choice = node.map(|node| ClaimCommand::Choose { name: name.clone(), node });
         Some(choice.map_or(Command::ReleaseVolume(name), Command::ClaimData))
+    }
+
+    /// A release without a choice is refused if several nodes have a copy.
+    fn newest_of_several_copies(&self, name: &str) -> Option<NodeId> {
+        let nodes = self.reference.store.nodes();
+        let copies: Vec<_> = nodes.filter_map(|it| Some((it.volume(name)?, it.id))).collect();
+        let newest = copies.iter().max_by_key(|(copy, _)| copy.stamp.generation);
+        newest.filter(|_| copies.len() > 1).map(|(_, node)| *node)
     }
 
     pub(super) fn lost_volume(&self) -> Option<String> {
