@@ -4,10 +4,13 @@
 use super::volume_moves::Swarm;
 use crate::base::id::NodeId;
 use crate::logic::fixture;
-use crate::logic::manager::io::{Command, Input};
+use crate::logic::manager::io::{Command, Input, Report};
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
 use crate::model::node::{Availability, NodeState};
+use crate::model::service::sharing::Share;
 use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
+use crate::model::task::{TaskState, TaskStatus};
 use crate::model::volume::{ClaimCommand, NodeVolume};
 use crate::model::volume_copy::{ClaimedCopy, LEVEL, Stamp};
 use crate::model::volume_move::{MoveCommand, Phase};
@@ -392,7 +395,7 @@ fn a_single_replica_returns_to_the_slot_of_its_image_volume() {
         it.task.placement.constraints = vec!["node.hostname==pi2".into()];
     });
     let (failed, node) = (swarm.0.task("s_db.1").id, NodeId::new(2));
-    swarm.report(node, failed, crate::model::task::TaskState::Failed, vec![failed]);
+    swarm.report(node, failed, TaskState::Failed, vec![failed]);
     scale(&mut swarm, 1);
     let volume = NodeVolume { image_path: "/var/db".to_owned(), ..copy("s_db_var-db_2", 11, 0) };
     swarm.describe(2, vec![volume], &[]);
@@ -493,4 +496,44 @@ fn the_first_task_goes_to_the_newest_unclaimed_copy() {
     swarm.describe(3, vec![copy("data", 33, 2)], &[]);
     swarm.create("db", &["data"], |_| {});
     swarm.assert_runs_on(&["db"], "pi3");
+}
+
+#[test]
+fn a_task_that_exits_before_its_first_report_has_used_its_bind_source() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.claim_bind("/srv/out", "job", 3).unwrap();
+    let mut spec = fixture::spec("job", "image", 1);
+    spec.mode = Mode::ReplicatedJob { max_concurrent: 1, total: 1 };
+    spec.task.restart.condition = RestartCondition::None;
+    with_bind(&mut spec, "/srv/out");
+    swarm.execute(Command::CreateService { spec: Box::new(spec.validate().unwrap()) }).unwrap();
+    let task = swarm.0.tasks("job").remove(0);
+    let status = TaskStatus { state: TaskState::Complete, exit_code: Some(0), ..task.status };
+    let report = Report { statuses: vec![(task.id, status)], ..Report::default() };
+    swarm.0.step(Input::Report { node: NodeId::new(3), report });
+    swarm.0.advance(1);
+    assert_eq!(swarm.claimed("/srv/out", 3), Some(ClaimedCopy::default()));
+
+    swarm.release("/srv/out").unwrap();
+    swarm.claim_bind("/srv/out", "job", 3).unwrap();
+    swarm.0.update_service("job", |it| it.task.force_update += 1);
+    assert_eq!(swarm.claimed("/srv/out", 3), None, "the run was before the release");
+}
+
+#[test]
+fn no_constraint_takes_an_owner_away_from_the_data_of_its_member() {
+    let mut swarm = Swarm::at_level(FEATURE_LEVEL, &[]);
+    swarm.describe(2, vec![copy("data", 22, 0)], &[]);
+    for (name, volumes, mode) in [("app", &["data"][..], "service:vpn"), ("vpn", &[], "shareable")]
+    {
+        swarm.create(name, volumes, |it| {
+            it.task.container.options.sharing.network = Share::parse(mode).unwrap();
+        });
+    }
+    swarm.assert_runs_on(&["vpn", "app"], "pi2");
+    let constraint = format!("node.id=={}", NodeId::new(3));
+    swarm.0.update_service("vpn", |it| it.task.placement.constraints = vec![constraint.clone()]);
+    swarm.assert_waits("vpn", "\"data\" is on pi2, which does not satisfy the constraints");
+    swarm.0.update_service("vpn", |it| it.task.placement.constraints.clear());
+    swarm.assert_runs_on(&["vpn", "app"], "pi2");
 }

@@ -1,6 +1,8 @@
 //! Ties the claims on each node to one copy of the volume ([`crate::model::volume_copy`]), and
 //! stops the tasks of a node that no longer has that copy.
 
+use std::sync::Arc;
+
 use super::{claiming_service, has_started, is_remote, local_data, tasks_using};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::logic::orchestrator::moves;
@@ -9,7 +11,7 @@ use crate::logic::volumes::{NamedMount, copy_problem, named_mounts, newer_copy};
 use crate::model::node::Node;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{VolumeRecord, is_bind};
+use crate::model::volume::{RESOURCE_KIND, VolumeRecord, is_bind};
 
 /// Why no task may use the claimed copy on a node.
 pub(in crate::logic::orchestrator) fn problem(
@@ -57,9 +59,13 @@ pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: 
         return;
     }
     let mut record = tx.volume(name);
+    let recorded_at = tx.store.resource_named(RESOURCE_KIND, name).map_or(0, |it| it.meta.version);
     for task in ids.iter().filter_map(|id| tx.task(*id)) {
-        let is_used = task.is_active()
-            && has_started(task)
+        // A short task is first reported when it has exited. One from before a release does not count.
+        let is_recent = |it: &Arc<Task>| it.should_run() && it.meta.version >= recorded_at;
+        let has_exited =
+            task.status.exit_code.is_some() && tx.store.task(task.id).is_some_and(is_recent);
+        let is_used = (has_exited || (task.is_active() && has_started(task)))
             && local_data(tx, task).iter().any(|data| data.name == name);
         if let Some(node) = task.node.filter(|node| is_used && record.is_claimed_on(*node)) {
             record.copies.entry(node).or_default();

@@ -7,8 +7,8 @@
 //! Shared namespaces form a group too. Their owner is placed as above, and its members follow it.
 
 use super::{
-    copies, generation_on, identity, image_volumes, is_available, is_on_claimed_node, is_remote,
-    local_data, node_name, service_claim,
+    claiming_service, copies, generation_on, identity, image_volumes, is_available,
+    is_on_claimed_node, is_remote, local_data, node_name, service_claim,
 };
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, TaskId};
@@ -281,9 +281,16 @@ fn other_claim(tx: &Transaction<'_>, name: &str, task: &Task) -> Option<Claim> {
     claims.find(|it| allows(tx, task, it.node) && !is_remote(tx, it.node, name))
 }
 
+/// The claim of a service that joins the task's namespaces. No constraint can separate the two.
+fn member_claim(tx: &Transaction<'_>, name: &str, task: &Task) -> Option<Claim> {
+    let joins = |it: &Service| it.spec.task.sharing().joined().any(|it| *it == task.service_name);
+    let mut claims = tx.volume(name).claims.into_iter();
+    claims.find(|it| claiming_service(tx, it).is_some_and(joins) && !is_remote(tx, it.node, name))
+}
+
 /// The nodes with data of the task's group that the task itself does not mount.
 fn shared_nodes(tx: &Transaction<'_>, name: &str, task: &Task) -> Vec<NodeId> {
-    if let Some(claim) = other_claim(tx, name, task) {
+    if let Some(claim) = other_claim(tx, name, task).or_else(|| member_claim(tx, name, task)) {
         return vec![claim.node];
     }
     let is_usable =
