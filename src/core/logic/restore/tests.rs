@@ -537,3 +537,42 @@ fn no_scheduled_run_is_made_up() {
     let next = store.service(ServiceId::new(2)).unwrap().next_run();
     assert_eq!(next, Some(Wall(Span::from_secs(7_200).0)));
 }
+
+/// The last run of a job on node 2, which has ended.
+fn last_run(service: u128, image: &str) -> Task {
+    let mut run = Task { service: ServiceId::new(service), job_iteration: 3, ..task(11, 2) };
+    (run.desired, run.status.state) = (TaskState::Complete, TaskState::Complete);
+    image.clone_into(&mut run.spec.container.image);
+    run
+}
+
+#[test]
+fn a_scheduled_job_with_data_is_held_unless_its_last_run_had_the_same_definition() {
+    for (runs, is_held) in
+        [(vec![last_run(1, "old")], false), (vec![last_run(1, "new")], true), (vec![], true)]
+    {
+        let mut job = Service { job: Some(<_>::default()), ..fixture::service(1, "web") };
+        job.spec.mode = crate::model::service::Mode::ReplicatedJob { max_concurrent: 1, total: 1 };
+        (job.spec.schedule, job.spec.task) =
+            (fixture::schedule("@hourly"), last_run(1, "old").spec);
+        let ended =
+            Task { id: TaskId::new(10), desired: TaskState::Shutdown, ..last_run(1, "old") };
+        let mut store =
+            restored(vec![Object::Service(Box::new(job)), Object::Task(Box::new(ended))]);
+        reconnect(&mut store, 3, Vec::new());
+        assert_eq!(hold(&store), None, "node 3 has no data");
+        let volume = NodeVolume { name: "data".to_owned(), local: true, ..<_>::default() };
+        reconnect_with(&mut store, 2, runs, Some(volume));
+        assert_eq!(hold(&store).is_some(), is_held);
+    }
+}
+
+#[test]
+fn an_idle_job_that_the_backup_lacks_is_reported() {
+    let mut store = restored(Vec::new());
+    let run =
+        Task { service_name: crate::model::name::Name::new("new").unwrap(), ..last_run(2, "new") };
+    reconnect(&mut store, 2, vec![run.clone(), Task { id: TaskId::new(12), ..run }]);
+    let stopped = read(&store).unwrap().stopped;
+    assert!(matches!(&stopped[..], [text] if text.contains("deploy it again")), "{stopped:?}");
+}

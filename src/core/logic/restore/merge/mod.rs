@@ -8,6 +8,8 @@
 //! | A service or network was created  | It is rebuilt from the tasks, and the service is held    |
 //! | A task with a volume was stopped  | The service is held, since the data may be newer         |
 //! | A task waited for the node's data | The service is held, for the same reason                 |
+//! | A scheduled job changed or went   | It is held if the node has its data                      |
+//! | A job was created, and has ended  | It is lost, and the record lists it                      |
 //! | A volume moved                    | The claims follow the task that writes to it             |
 //! | Another copy came into use        | The claimed copy's tasks wait until the user chooses     |
 //! | A task claimed its data           | The claim is stored, so that the node keeps checking it  |
@@ -34,7 +36,7 @@ use crate::base::time::Wall;
 use crate::logic::mesh::MeshRecord;
 use crate::logic::orchestrator::{satisfies_constraints, status};
 use crate::logic::store::{Lease, Store};
-use crate::logic::volumes::local_data;
+use crate::logic::volumes::{NamedMount, local_data, named_mounts};
 use crate::model::address::host_of;
 use crate::model::encoding::schema;
 use crate::model::network::Network;
@@ -47,6 +49,7 @@ use crate::model::service::{
     UpdateStatus,
 };
 use crate::model::task::{Address, Task, TaskState};
+use crate::model::volume::Claim;
 
 /// Maximum number of stopped tasks that the record lists. Further ones are only logged.
 const STOPPED_MAX: usize = 64;
@@ -99,6 +102,7 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
             }
         }
         merge.hold_waiting(&stored, &state.tasks);
+        merge.record_lost_jobs(&stored, &state.tasks);
         merge.add_standbys(node.id, &state.standby_copies);
     }
     merge.mark_missing_volumes(&Node { description: node.description.clone(), ..stored });
@@ -231,11 +235,34 @@ impl Merge {
                     && claimed_data(&service.spec, task).iter().any(is_on_node)
             })
         };
+        let is_due_with_other_definition = |service: &Service| {
+            let name = service.spec.name.as_str();
+            let is_claimed = |it: &Claim| it.service == name && it.node == node.id;
+            let mut written = named_mounts(&service.spec.task).filter(NamedMount::is_writable);
+            let runs = reported.iter().filter(|it| it.service == service.id);
+            let last_run = runs.max_by_key(|it| it.job_iteration);
+            service.next_run().is_some()
+                && last_run.is_none_or(|it| it.spec.container != service.spec.task.container)
+                && (self.store.volumes().any(|(_, it)| it.claims.iter().any(is_claimed))
+                    || written.any(|it| is_on_node(&it.name.to_owned())))
+        };
         let is_old =
             |it: &&Arc<Service>| it.spec_version < self.record.index && hold_reason(it).is_none();
-        let held: Vec<_> =
-            self.store.services().filter(is_old).filter(is_waiting).map(|it| it.id).collect();
+        let old = self.store.services().filter(is_old);
+        let held = old.filter(|it| is_waiting(it) || is_due_with_other_definition(it));
+        let held: Vec<_> = held.map(|it| it.id).collect();
         held.into_iter().for_each(|id| self.set_hold(id, Some(STOPPED)));
+    }
+
+    /// A task that has ended does not describe its job's schedule, so the job is not rebuilt.
+    fn record_lost_jobs(&mut self, node: &Node, reported: &[Task]) {
+        let mut listed = BTreeSet::new();
+        for task in reported.iter().filter(|it| it.job_iteration > 0 && !it.is_active()) {
+            let is_lost = task.desired != TaskState::Remove && self.service_of(task).is_none();
+            if is_lost && listed.insert(task.service) {
+                self.record_stopped(node, task, "the backup lacks its job: deploy it again");
+            }
+        }
     }
 
     /// Holds the service of a task that cannot be kept, if the task has written to local data.
