@@ -14,7 +14,8 @@ COPY page /page
 CMD ["/bin/sh", "-c", "sleep 1000"]
 FROM files AS app
 ARG WORD
-RUN --mount=type=secret,id=token echo "$WORD $(cat /run/secrets/token)" >/built
+ENV COPY=$WORD
+RUN --mount=type=secret,id=token echo "$COPY $(cat /run/secrets/token)" >/built
 FROM scratch AS wrong
 "#;
 
@@ -82,6 +83,10 @@ fn only_a_changed_build_is_loaded_and_rolled_out() {
         compose(manager, "up -d", 0);
         wait_output(manager, &remote, "cat /page", page);
     }
+    let file = manager.dir.join("compose.yaml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("WORD: a b", "WORD: c")).unwrap();
+    compose(manager, "up -d --build", 0);
+    wait_output(manager, &remote, "cat /built", "c hidden");
 }
 
 #[test]

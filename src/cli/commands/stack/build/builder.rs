@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use super::cache_keys;
 use super::layout::{Exported, file_error};
 use crate::cli::error::{CliError, plain};
 use crate::compose::stack::Build;
@@ -75,6 +76,7 @@ impl Builder {
         let (mut command, id_file) = (self.command(), directory.join("id"));
         command.args(["build", "--tag", tag, "--platform", &platform.to_string(), "--iidfile"]);
         command.arg(&id_file).envs(&build.variables).stdout(io::stderr());
+        let keyed = (self != Self::Docker).then(|| cache_keys::dockerfile(build)).flatten();
         if self == Self::Docker {
             // Attestations would give each build a new ID.
             command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").args(&build.flags);
@@ -84,11 +86,18 @@ impl Builder {
         } else {
             // The OCI format has no HEALTHCHECK.
             command.args(["--layers", "--format=docker"]);
-            command.args(
-                build.flags.iter().map(|it| if it == "--pull" { "--pull-always" } else { it }),
-            );
+            let flags =
+                build.flags.iter().filter(|it| keyed.is_none() || !it.starts_with("--file="));
+            command.args(flags.map(|it| if it == "--pull" { "--pull-always" } else { it }));
         }
-        if let Some(text) = &build.dockerfile {
+        // A Dockerfile may have its own ignore file, which the builder would look for beside the copy.
+        if let Some(original) = keyed.as_ref().and_then(|_| cache_keys::local_dockerfile(build)) {
+            let paths =
+                ["containerignore", "dockerignore"].map(|it| original.with_added_extension(it));
+            let found = paths.into_iter().find(|it| it.is_file());
+            command.args(found.map(|it| format!("--ignorefile={}", it.display())));
+        }
+        if let Some(text) = keyed.as_ref().or(build.dockerfile.as_ref()) {
             let path = directory.join("Dockerfile");
             std::fs::write(&path, text).map_err(file_error(&path))?;
             command.arg("--file").arg(path);

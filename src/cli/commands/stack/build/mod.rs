@@ -4,6 +4,7 @@
 //! nothing is exported or sent.
 
 mod builder;
+mod cache_keys;
 mod layout;
 
 use self::builder::Builder;

@@ -1,0 +1,77 @@
+//! Makes the layer cache of Buildah and Podman depend on the build arguments.
+//!
+//! Buildah 1.28 compares their values only for `RUN`, so it would reuse `ENV V=$V` or `COPY $V /` from
+//! a build with another value. A copy of the Dockerfile therefore has an extra `ARG` after each
+//! declaration, whose name is a hash of the value.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use twox_hash::XxHash3_64;
+
+use crate::compose::stack::Build;
+
+/// The Dockerfile, unless it is inline or in a remote context.
+pub(super) fn local_dockerfile(build: &Build) -> Option<PathBuf> {
+    let named = build.flags.iter().find_map(|it| it.strip_prefix("--file="));
+    let names = named.map_or(vec!["Containerfile", "Dockerfile"], |name| vec![name]);
+    let paths = names.into_iter().map(|name| Path::new(&build.context).join(name));
+    paths.filter(|_| build.dockerfile.is_none()).find(|path| path.is_file())
+}
+
+/// The Dockerfile with the extra instructions, or `None` if it needs none.
+pub(super) fn dockerfile(build: &Build) -> Option<String> {
+    let read = || fs::read_to_string(local_dockerfile(build)?).ok();
+    let arguments = build.flags.iter().filter_map(|it| it.strip_prefix("--build-arg="));
+    add_keys(&build.dockerfile.clone().or_else(read)?, &arguments.collect::<Vec<_>>())
+}
+
+/// `arguments` have the form `NAME=VALUE`.
+fn add_keys(text: &str, arguments: &[&str]) -> Option<String> {
+    let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
+    let (mut keyed, mut instruction, mut has_keys) = (String::new(), String::new(), false);
+    for line in text.lines() {
+        keyed.extend([line, "\n"]);
+        let line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        instruction.extend([line.trim_end_matches('\\'), " "]);
+        if line.ends_with('\\') {
+            continue;
+        }
+        let words: Vec<_> = instruction.split_whitespace().collect();
+        // Lines of a here-document are no instructions, and Buildah 1.28 rejects such a file.
+        if words.iter().any(|word| word.starts_with("<<") && word.len() > 2) {
+            return None;
+        }
+        let declared = words.iter().skip(1).filter(|_| words[0].eq_ignore_ascii_case("arg"));
+        for argument in declared.filter_map(|it| arguments.iter().find(|arg| name(arg) == name(it)))
+        {
+            keyed += &format!("ARG SKEP_CACHE_{:016x}\n", XxHash3_64::oneshot(argument.as_bytes()));
+            has_keys = true;
+        }
+        instruction.clear();
+    }
+    has_keys.then_some(keyed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_follows_each_declaration_of_a_passed_argument() {
+        for (text, lines_of_keys) in [
+            ("ARG V\nFROM a\narg V=1\r\nENV V=$V", &[1, 4][..]),
+            ("FROM a\nARG W \\\n# V\n\n V\nENV V=$V", &[5]),
+            ("FROM a\nARG VV\nRUN echo \\\n ARG V", &[]),
+            ("FROM a\nCOPY <<END /f\nARG V\nEND", &[]),
+        ] {
+            let keyed = add_keys(text, &["V=2"]).unwrap_or_default();
+            let keys = keyed.lines().enumerate().filter(|it| it.1.starts_with("ARG SKEP_CACHE_"));
+            assert_eq!(keys.map(|it| it.0).collect::<Vec<_>>(), lines_of_keys, "{text}");
+        }
+        assert_ne!(add_keys("ARG V", &["V=1"]), add_keys("ARG V", &["V=2"]));
+    }
+}
