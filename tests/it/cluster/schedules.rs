@@ -63,6 +63,9 @@ volumes: {{data: }}"
     std::fs::remove_file(&hold).unwrap();
     wait_for("last run succeeded");
     assert_eq!(node.ok(&["service", "logs", "--raw", "app_backup"]), "ran\nran\nran");
+    node.ok(&["service", "scale", "-d", "app_backup=0"]);
+    assert!(!replicas().contains("next"), "{}", replicas());
+    assert_fails(node, "service run app_backup", "it is scaled to 0");
 
     for (flags, error) in [
         ("--schedule nightly", "30 3 * * *"),

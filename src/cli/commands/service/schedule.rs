@@ -38,9 +38,11 @@ pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
 
 fn refusal(service: &Service) -> Option<&'static str> {
     let is_held = service.update_status.iter().any(|it| it.message.starts_with(HELD_PREFIX));
+    let total = service.spec.mode.replicated_job.as_ref().and_then(|it| it.total_completions);
     match service.job_status {
         None => Some("it is not a job; restart it with 'skep service update --force'"),
         _ if service.spec.stopped => Some("it is stopped; use 'skep compose start' first"),
+        _ if total == Some(0) => Some("it is scaled to 0; use 'skep service scale' first"),
         _ => is_held.then_some("it is held since the cluster was recovered; deploy it again first"),
     }
 }

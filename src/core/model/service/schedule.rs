@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use super::Service;
+use super::{Mode, Service};
 use crate::base::time::Wall;
 
 /// A longer expression is refused.
@@ -99,7 +99,9 @@ impl Service {
     /// When a scheduled job is next due. A time in the past means that a run is late.
     #[must_use]
     pub fn next_run(&self) -> Option<Wall> {
-        let schedule = self.spec.schedule.as_ref().filter(|_| !self.spec.stopped)?;
+        let is_off =
+            self.spec.stopped || matches!(self.spec.mode, Mode::ReplicatedJob { total: 0, .. });
+        let schedule = self.spec.schedule.as_ref().filter(|_| !is_off)?;
         schedule.next_after(self.runs()?.handled_until)
     }
 }

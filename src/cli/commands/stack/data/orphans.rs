@@ -3,8 +3,8 @@
 
 use super::Input;
 use super::sources::{
-    SLOT, has_label, host_path, image_volumes, is_missing, mount_at, source, task_count,
-    volume_name,
+    SLOT, has_label, host_path, image_volumes, is_missing, is_scheduled, mount_at, source,
+    task_count, volume_name,
 };
 use crate::base::collections::BTreeMap;
 use crate::cli::commands::stack::cluster::Cluster;
@@ -55,8 +55,9 @@ fn second_writer(service: &ServicePlan, orphan: &Service, cluster: &Cluster) -> 
     });
     let is_job = orphan.spec.mode.replicated_job.is_some() || orphan.spec.mode.global_job.is_some();
     let mut tasks = cluster.tasks.iter().filter(|task| task.service_id == orphan.id);
-    let has_completed =
-        is_job && tasks.all(|it| it.status.state == "complete" || it.desired_state == "shutdown");
+    let has_completed = is_job
+        && !is_scheduled(&orphan.spec)
+        && tasks.all(|it| it.status.state == "complete" || it.desired_state == "shutdown");
     if is_unchanged || has_completed || [spec, &orphan.spec].map(task_count).contains(&Some(0)) {
         return None;
     }

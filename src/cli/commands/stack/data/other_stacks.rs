@@ -5,7 +5,9 @@
 //! only warns of an absolute bind beside separate data, such as a common download directory.
 
 use super::orphans::{own_volumes, repository, written, written_mounts};
-use super::sources::{host_path, is_relative, mount_at, subpath, task_count, volume_name};
+use super::sources::{
+    host_path, is_relative, is_scheduled, mount_at, subpath, task_count, volume_name,
+};
 use super::{Input, pins};
 use crate::cli::commands::stack::cluster::{Cluster, stack_of};
 use crate::cli::commands::stack::services::{ServicePlan, mounts};
@@ -39,7 +41,9 @@ fn with_same_image<'a>(
     service: &'a ServicePlan,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = &'a Service> {
-    let runs = |spec: &ServiceSpec| spec.mode.replicated.is_some() && task_count(spec) != Some(0);
+    let runs = |spec: &ServiceSpec| {
+        (spec.mode.replicated.is_some() || is_scheduled(spec)) && task_count(spec) != Some(0)
+    };
     let spec = &service.desired.spec;
     let is_new = runs(spec) && service.current.iter().all(|it| !runs(&it.spec));
     let image = repository(spec).filter(|_| is_new);

@@ -24,6 +24,11 @@ pub(super) fn task_count(spec: &ServiceSpec) -> Option<u64> {
     replicas.or(spec.mode.replicated_job.as_ref().and_then(|job| job.total_completions))
 }
 
+/// Whether the service is a job that runs again, also after its tasks have ended.
+pub(super) fn is_scheduled(spec: &ServiceSpec) -> bool {
+    !spec.schedule.is_empty() && !spec.stopped
+}
+
 pub(super) fn is_single(spec: &ServiceSpec) -> bool {
     task_count(spec).is_some_and(|count| count <= 1)
 }

@@ -52,6 +52,9 @@ fn service(text: &str) -> ServicePlan {
             }
             ["skipped"] => plan.is_skipped = true,
             ["job"] => spec.mode = serde_json::from_str(JOB).unwrap(),
+            ["scheduled"] => {
+                (spec.mode, spec.schedule) = (serde_json::from_str(JOB).unwrap(), "@daily".into())
+            }
             ["global"] => spec.mode.replicated = None,
             ["shared"] => plan.desired.shared_binds = true,
             ["image", path] => plan.image_volumes.push(path.into()),
@@ -110,7 +113,8 @@ fn add_fact(cluster: &mut Cluster, fact: &str) {
         ["runs", node, ref words @ ..] => {
             let (id, spec) = (words[0], service(&words.join(" ")).desired.spec);
             cluster.services.push(Service { id: id.into(), spec, ..Service::default() });
-            let task = json!({"ServiceID": id, "NodeID": node, "DesiredState": "running", "Status": {"State": "running"}});
+            let state = if words.contains(&"scheduled") { "complete" } else { "running" };
+            let task = json!({"ServiceID": id, "NodeID": node, "DesiredState": state, "Status": {"State": state}});
             cluster.tasks.push(serde_json::from_value(task).unwrap());
         }
         [
@@ -356,6 +360,7 @@ fn changes_that_endanger_data_are_refused() {
         ("b /s/t", "runs n2 a /s", "E still writes to bind source \"/s/t\""),
         ("b v w", "runs n2 a v, runs n2 b w", "E still writes"),
         ("b v", "runs n2 a v, runs n2 b v", ""),
+        ("b v scheduled", "runs n2 a v scheduled", "E still writes"),
         ("b v", "runs n2 a v, prune", ""),
         ("b v", "runs n2 a v replicas:0", ""),
         ("b v:ro any", "runs n2 a v any", ""),
@@ -488,6 +493,7 @@ fn a_renamed_stack_does_not_start_a_second_writer() {
         ("a /s", &format!("{bind}, image a-other_data_1 n2 a-other"), "E already writes to bind"),
         ("a nfs", "runs n2 a-other nfs, copy nfs n2", "E already writes to volume"),
         ("a ./s", "level 6, runs here a-other ./s pin:here", "E already writes to bind"),
+        ("a v scheduled", "runs n2 a-other v scheduled, claim v n2 a-other", "E already writes"),
         ("a v shared", volume, "E already writes to volume"),
         ("a v", &format!("{volume}, runs n2 a v replicas:0"), "E already writes to volume"),
         ("a v device:/s", "runs n2 a-other w device:/s, claim /s n2 a-other", "E writes to bind"),
