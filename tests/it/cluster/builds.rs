@@ -14,8 +14,10 @@ COPY page /page
 CMD ["/bin/sh", "-c", "sleep 1000"]
 FROM files AS app
 ARG WORD
+RUN --mount=type=secret,id=token echo "$WORD $(cat /run/secrets/token)" >/built
+FROM files AS variable
+ARG WORD
 ENV COPY=$WORD
-RUN --mount=type=secret,id=token echo "$COPY $(cat /run/secrets/token)" >/built
 FROM scratch AS wrong
 "#;
 
@@ -83,10 +85,14 @@ fn only_a_changed_build_is_loaded_and_rolled_out() {
         compose(manager, "up -d", 0);
         wait_output(manager, &remote, "cat /page", page);
     }
+    write_project(manager, "target: variable");
     let file = manager.dir.join("compose.yaml");
-    fs::write(&file, fs::read_to_string(&file).unwrap().replace("WORD: a b", "WORD: c")).unwrap();
-    compose(manager, "up -d --build", 0);
-    wait_output(manager, &remote, "cat /built", "c hidden");
+    for word in ["a b", "c"] {
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("a b", word)).unwrap();
+        compose(manager, "build", 0);
+        let variables = manager.ok(&["image", "inspect", "-f", "{{.Config.Env}}", "app-web"]);
+        assert!(variables.contains(&format!("COPY={word}")), "{variables}");
+    }
 }
 
 #[test]

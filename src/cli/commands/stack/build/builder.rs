@@ -89,6 +89,7 @@ impl Builder {
             let flags =
                 build.flags.iter().filter(|it| keyed.is_none() || !it.starts_with("--file="));
             command.args(flags.map(|it| if it == "--pull" { "--pull-always" } else { it }));
+            command.args(keyed.iter().flat_map(|it| &it.flags));
         }
         // A Dockerfile may have its own ignore file, which the builder would look for beside the copy.
         if let Some(original) = keyed.as_ref().and_then(|_| cache_keys::local_dockerfile(build)) {
@@ -97,7 +98,7 @@ impl Builder {
             let found = paths.into_iter().find(|it| it.is_file());
             command.args(found.map(|it| format!("--ignorefile={}", it.display())));
         }
-        if let Some(text) = keyed.as_ref().or(build.dockerfile.as_ref()) {
+        if let Some(text) = keyed.as_ref().map(|it| &it.text).or(build.dockerfile.as_ref()) {
             let path = directory.join("Dockerfile");
             std::fs::write(&path, text).map_err(file_error(&path))?;
             command.arg("--file").arg(path);

@@ -2,7 +2,7 @@
 //!
 //! Buildah 1.28 compares their values only for `RUN`, so it would reuse `ENV V=$V` or `COPY $V /` from
 //! a build with another value. A copy of the Dockerfile therefore has an extra `ARG` after each
-//! declaration, whose name is a hash of the value.
+//! declaration, whose name is a hash of the value. The cache considers it only if it is passed too.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,13 @@ use std::path::{Path, PathBuf};
 use twox_hash::XxHash3_64;
 
 use crate::compose::stack::Build;
+
+/// A Dockerfile with the extra instructions, and the flags that pass their arguments.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Keyed {
+    pub text: String,
+    pub flags: Vec<String>,
+}
 
 /// The Dockerfile, unless it is inline or in a remote context.
 pub(super) fn local_dockerfile(build: &Build) -> Option<PathBuf> {
@@ -19,19 +26,19 @@ pub(super) fn local_dockerfile(build: &Build) -> Option<PathBuf> {
     paths.filter(|_| build.dockerfile.is_none()).find(|path| path.is_file())
 }
 
-/// The Dockerfile with the extra instructions, or `None` if it needs none.
-pub(super) fn dockerfile(build: &Build) -> Option<String> {
+/// `None` if the Dockerfile needs no key.
+pub(super) fn dockerfile(build: &Build) -> Option<Keyed> {
     let read = || fs::read_to_string(local_dockerfile(build)?).ok();
     let arguments = build.flags.iter().filter_map(|it| it.strip_prefix("--build-arg="));
     add_keys(&build.dockerfile.clone().or_else(read)?, &arguments.collect::<Vec<_>>())
 }
 
 /// `arguments` have the form `NAME=VALUE`.
-fn add_keys(text: &str, arguments: &[&str]) -> Option<String> {
+fn add_keys(text: &str, arguments: &[&str]) -> Option<Keyed> {
     let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
-    let (mut keyed, mut instruction, mut has_keys) = (String::new(), String::new(), false);
+    let (mut keyed, mut instruction) = (Keyed::default(), String::new());
     for line in text.lines() {
-        keyed.extend([line, "\n"]);
+        keyed.text.extend([line, "\n"]);
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -48,12 +55,13 @@ fn add_keys(text: &str, arguments: &[&str]) -> Option<String> {
         let declared = words.iter().skip(1).filter(|_| words[0].eq_ignore_ascii_case("arg"));
         for argument in declared.filter_map(|it| arguments.iter().find(|arg| name(arg) == name(it)))
         {
-            keyed += &format!("ARG SKEP_CACHE_{:016x}\n", XxHash3_64::oneshot(argument.as_bytes()));
-            has_keys = true;
+            let key = format!("SKEP_CACHE_{:016x}", XxHash3_64::oneshot(argument.as_bytes()));
+            keyed.text += &format!("ARG {key}\n");
+            keyed.flags.push(format!("--build-arg={key}="));
         }
         instruction.clear();
     }
-    has_keys.then_some(keyed)
+    (!keyed.flags.is_empty()).then_some(keyed)
 }
 
 #[cfg(test)]
@@ -68,7 +76,7 @@ mod tests {
             ("FROM a\nARG VV\nRUN echo \\\n ARG V", &[]),
             ("FROM a\nCOPY <<END /f\nARG V\nEND", &[]),
         ] {
-            let keyed = add_keys(text, &["V=2"]).unwrap_or_default();
+            let keyed = add_keys(text, &["V=2"]).unwrap_or_default().text;
             let keys = keyed.lines().enumerate().filter(|it| it.1.starts_with("ARG SKEP_CACHE_"));
             assert_eq!(keys.map(|it| it.0).collect::<Vec<_>>(), lines_of_keys, "{text}");
         }
