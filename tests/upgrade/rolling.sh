@@ -177,11 +177,32 @@ replace_binary() {
   in_node "$1" "$dir/skep" upgrade --data-root "$dir/data" "$2"
 }
 
+# Runs a command while a task on a node has an open connection to `db`, and then uses that connection.
+#   usage: with_open_connection NODE COMMAND…
+with_open_connection() {
+  local pid address input response
+  pid=$(api_of 1 "/tasks/$(on 1 service ps -q --no-trunc -f "node=pi$1" web)" | jq .Status.ContainerStatus.PID)
+  address=$(api_of 1 /services/db | jq -r '.Endpoint.VirtualIPs[-1].Addr')
+  # shellcheck disable=SC2016 # The inner shell expands its arguments.
+  coproc nsenter -t "$pid" -n timeout 100 bash -c \
+    'exec 3<>"/dev/tcp/$0/80"; echo open; read -r; printf "GET / HTTP/1.0\r\n\r\n" >&3; head -n 1 <&3; read -r' "${address%/*}"
+  input=${COPROC[1]}
+  read -ru "${COPROC[0]}" response
+  "${@:2}"
+  echo >&"$input"
+  read -rt 20 -u "${COPROC[0]}" response || :
+  [[ $response == HTTP/1.1* ]] || die "a connection between tasks did not survive on pi$1"
+  echo >&"$input"
+  wait "$!" || :
+}
+
+switch_node() { say "pi$1: $(replace_binary "$1" "$2")"; }
+
 # Installs a binary on nodes, one at a time, and uses the mixed cluster after each.
 switch_to() {
   local binary=$1 n manager
   for n in "${@:2}"; do
-    say "pi$n: $(replace_binary "$n" "$binary")"
+    with_open_connection "$n" switch_node "$n" "$binary"
     cmp "$binary" "/proc/$(daemon_pid "$n")/exe" || die "pi$n runs another binary"
     [ -z "$unlock_key" ] || [ "$n" = "$worker" ] || on "$n" unlock <<<"$unlock_key" >/dev/null
     swarm_ready ${#nodes[@]}

@@ -13,6 +13,7 @@ use crate::daemon::node_info::HostInfo;
 use crate::daemon::requests::Request;
 use crate::daemon::status::NodeStatus;
 use crate::host::dataplane::{Dataplane, DataplaneConfig};
+use crate::host::net::Net;
 pub(crate) use crate::host::os::time_zone::zone_rule;
 use crate::host::pki::Credentials;
 use crate::host::{floating_ip, usage};
@@ -111,8 +112,16 @@ impl LocalNode for Handle {
 
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {
         let timeout = Duration::from_secs(METRICS_TIMEOUT_SECS);
-        Dataplane::read_stats(DataplaneConfig { timeout, ..self.shared.host.proxy_config.clone() })
-            .map_err(|err| RequestError::Host(error_chain::format(&err)))
+        let config = DataplaneConfig { timeout, ..self.shared.host.proxy_config.clone() };
+        let mut stats = Dataplane::read_stats(config)
+            .map_err(|err| RequestError::Host(error_chain::format(&err)))?;
+        if let Some(DataplaneStats { totals, .. }) = &mut stats {
+            // The kernel may lack `nf_conntrack_netlink`. The other metrics are still of use.
+            let warn = |err: &_| log::debug!("the metrics omit the direct path: {err}");
+            let (tcp, udp) = Net::count_direct_flows().inspect_err(warn).unwrap_or_default();
+            (totals.flows, totals.sessions) = (totals.flows + tcp, totals.sessions + udp);
+        }
+        Ok(stats)
     }
 
     fn events(&self) -> &Arc<EventLog> {

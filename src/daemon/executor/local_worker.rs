@@ -93,8 +93,9 @@ impl LocalWorker {
         let mut queue = WorkerQueue::new(Worker::new(config, now), !unrecorded.is_empty());
         queue.push(Input::Interfaces(address::interface_addresses()));
         queue.push(Input::Tick);
-        let proxy = ProxyClient::start(host.proxy_config.clone(), events.clone())
-            .map_err(|err| Fatal::new("cannot start the proxy thread", err))?;
+        let proxy =
+            ProxyClient::start(host.proxy_config.clone(), Arc::clone(&host.net), events.clone())
+                .map_err(|err| Fatal::new("cannot start the proxy thread", err))?;
         let host_watch = Arc::clone(&runner.host_settings)
             .watch(proxy.address_notifier())
             .map_err(|err| Fatal::new("cannot start the thread that watches the host", err))?;

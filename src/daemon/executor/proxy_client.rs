@@ -1,7 +1,7 @@
 //! The thread that sends routing tables to the proxy (the data plane), and the thread that detects
 //! the proxy's exit.
 //!
-//! Only the newest queued table is applied. The result carries its generation and so also
+//! Only the newest queued table is applied, to the proxy and to the kernel's direct path. The result carries its generation and so also
 //! acknowledges all earlier ones. The proxy is started when the first port needs it. If it is
 //! unreachable, every port is reported as refused with the reason, and the table is retried with
 //! exponential backoff or when a new one arrives. A proxy that exits soon after starting is
@@ -21,6 +21,7 @@ use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
 use crate::daemon::sink::Sink;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
+use crate::host::net::Net;
 use crate::host::net::address::all_addresses;
 use crate::host::net::listeners::listening_sockets;
 use crate::logic::worker::io::RefusedPort;
@@ -60,11 +61,13 @@ pub(crate) struct ProxyClient {
 impl ProxyClient {
     pub(crate) fn start(
         config: DataplaneConfig,
+        net: Arc<Net>,
         events: Sink<ExecutorEvent>,
     ) -> std::io::Result<Self> {
         let (requests, queue) = channel();
         let client = ProxyClientThread {
             config,
+            net,
             events,
             requests: requests.clone(),
             dataplane: None,
@@ -128,6 +131,7 @@ impl ProxyClient {
 
 struct ProxyClientThread {
     config: DataplaneConfig,
+    net: Arc<Net>,
     events: Sink<ExecutorEvent>,
     requests: Sender<ProxyRequest>,
     dataplane: Option<Dataplane>,
@@ -209,7 +213,14 @@ impl ProxyClientThread {
 
     fn apply(&mut self) -> Vec<RefusedPort> {
         self.retry_at = None;
-        match self.try_apply() {
+        // The kernel is first, so that no early connection to a new task stays with the proxy.
+        let direct = (self.generation > 0).then(|| self.net.set_direct_routes(&self.table));
+        let result = self.try_apply();
+        if let Some(Err(err)) = direct {
+            log_chain!(error, err, "tasks may not reach the services on this node");
+            self.schedule_retry();
+        }
+        match result {
             Ok(refused) => refused,
             Err(err) => {
                 self.dataplane = None;

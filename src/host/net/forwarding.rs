@@ -63,16 +63,16 @@ impl Net {
         self.remove_marker()
     }
 
-    /// The addition to the daemon's table that drops transit traffic; empty if that is allowed.
+    /// The addition to the daemon's table that drops transit traffic, or removes that rule.
     ///
     /// `sk*` matches the task links of every daemon on the machine. With `br_netfilter` loaded,
     /// frames that a bridge switches pass this hook too, regardless of `ip_forward`, and must not be
     /// dropped. They enter and leave by the same bridge; nft can only test that through a set.
     pub(super) fn transit_rules(&self) -> String {
-        if !self.drops_transit() {
-            return String::new();
-        }
         let table = &self.names.table;
+        if !self.drops_transit() {
+            return format!("add chain inet {table} {CHAIN}\ndelete chain inet {table} {CHAIN}\n");
+        }
         format!(
             r#"table inet {table} {{
 	set bridges {{

@@ -21,6 +21,7 @@
 //! changes.
 
 pub mod address;
+mod direct;
 mod error;
 pub mod files;
 mod firewall;
@@ -71,6 +72,7 @@ use crate::host::netlink::{Link, Socket};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::network::{Connectivity, Subnet};
+use crate::model::protocol::route::DirectRoutes;
 
 /// Maximum number of networks per task.
 pub(crate) const ADDRESSES_MAX: usize = 64;
@@ -148,6 +150,11 @@ struct TableState {
     /// removed it.
     installed: bool,
     failed_legacy_change: Option<firewall::FailedChange>,
+    /// A firewall may block traffic between tasks.
+    is_blocked: bool,
+    /// The routes for the proxy's last table, and those in the kernel if they are known.
+    direct: Option<DirectRoutes>,
+    applied_direct: Option<DirectRoutes>,
 }
 
 /// The network of one daemon's tasks.
@@ -328,7 +335,7 @@ impl Net {
         let tasks = self.retain(&BTreeSet::new()).map(|_| ());
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mut table = self.table.lock();
-        table.installed = false;
+        *table = TableState::default();
         let mut routes = Ok(());
         for route in socket.routes().map_err(NetError::Host)?.iter().filter(|r| self.is_guard(r)) {
             routes = routes.and(socket.delete_route(route).map(|_| ()).map_err(NetError::Host));
@@ -348,8 +355,10 @@ impl Net {
         if !table.installed {
             return Ok(false);
         }
-        let listing =
-            self.nft.list(&["table", "inet", &self.names.table]).map_err(NetError::Nft)?;
+        let listing = self
+            .nft
+            .list(&["chain", "inet", &self.names.table, "forward"])
+            .map_err(NetError::Nft)?;
         if listing.contains("chain forward") {
             return Ok(false);
         }

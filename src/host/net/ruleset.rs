@@ -19,11 +19,12 @@
 //!
 //! The proxy delivers a datagram for a virtual IP with the sender's own address and port. If both
 //! tasks are local, a conntrack mark diverts the replies, so that the proxy can restore the virtual
-//! IP as their source.
+//! IP as their source. [`direct`] takes most such traffic past the proxy.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
+use super::direct::{self, FLOW, UDP_FLOW};
 use super::names::Names;
 use crate::base::collections::BTreeSet;
 use crate::model::network::{Connectivity, Subnet};
@@ -35,7 +36,16 @@ const PROXIED_FLOW: &str = "0x00005300";
 /// The largest UDP length (header and payload) that nflog copies in full.
 const LOGGED_UDP_BYTES_MAX: u16 = 65_511;
 
-/// The input for rendering the table.
+/// The sets that describe the local tasks, with their types.
+const SETS: [(&str, &str); 5] = [
+    ("pools", "type ipv4_addr; flags interval"),
+    ("sources", "type ifname . ipv4_addr"),
+    ("tasks", "type ipv4_addr"),
+    ("networks", "type ipv4_addr . ipv4_addr; flags interval"),
+    ("inner", "type ipv4_addr; flags interval"),
+];
+
+/// The elements of the sets, for all tasks or for one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NetState {
     /// Allowed pairs of interface and source address.
@@ -44,30 +54,28 @@ pub(crate) struct NetState {
     pub networks: BTreeSet<(Subnet, Connectivity)>,
 }
 
-/// Set elements to add or remove for one task.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Elements {
-    /// As in [`NetState::sources`].
-    pub sources: BTreeSet<(String, Ipv4Addr)>,
-    /// As in [`NetState::networks`].
-    pub networks: BTreeSet<(Subnet, Connectivity)>,
-}
-
-/// Renders a transaction that replaces the whole table.
+/// Renders a transaction that replaces the table's rules, and the sets that [`NetState`] describes. The
+/// routes and flows of the direct path stay.
 #[must_use]
 pub(crate) fn render(names: &Names, state: &NetState) -> String {
     let Names { table, link_prefix: prefix, gateway, mark, syn_log_group, udp_log_group, .. } =
         names;
     let proxy = format!("tproxy ip to {gateway}:{MESH_PORT} meta mark set {mark:#010x} accept");
-    let set_definitions = render_sets(state);
+    let (direct, rollback) = (direct::render_table(names), direct::render_rollback_table(names));
+    let flush: String =
+        SETS.iter().map(|(set, _)| format!("flush set inet {table} {set}\n")).collect();
+    let sets: String =
+        SETS.iter().map(|(set, kind)| format!("\tset {set} {{ {kind}; }}\n")).collect();
+    let elements = render_add(names, state);
     format!(
         r#"add table inet {table}
-delete table inet {table}
+flush table inet {table}
 table inet {table} {{
-{set_definitions}	chain prerouting {{
+{sets}{direct}	chain prerouting {{
 		type filter hook prerouting priority raw; policy accept;
 		iifname "{prefix}*" jump from_link
 		iifname != "{prefix}*" iifname != "lo" ip daddr {gateway} drop
+		iifname "{prefix}*" meta l4proto udp ip daddr @pools jump udp_request
 	}}
 	chain from_link {{
 		iifname . ip saddr @sources return
@@ -79,10 +87,13 @@ table inet {table} {{
 		iifname "{prefix}*" jump to_proxy
 	}}
 	chain to_proxy {{
+		ct status dnat ct original ip saddr @tasks ct reply ip saddr @tasks accept
 		socket transparent 1 meta mark set {mark:#010x} accept
 		ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 goto taken
-		ct mark {PROXIED_FLOW} ip daddr @tasks goto taken
+		meta l4proto udp ip daddr @tasks jump udp_between_tasks
+		ct mark {{ {PROXIED_FLOW}, {UDP_FLOW:#010x} }} ip daddr @tasks goto taken
 		ip saddr . ip daddr @networks ip daddr @tasks accept
+		meta l4proto tcp ct state new ip daddr @direct ct status & confirmed == 0 jump tcp_new
 		ip daddr @pools goto taken
 	}}
 	chain taken {{
@@ -98,7 +109,7 @@ table inet {table} {{
 	}}
 	chain mark_proxied {{
 		type filter hook output priority mangle; policy accept;
-		oifname "{prefix}*" meta l4proto udp ip saddr @tasks ct mark set {PROXIED_FLOW}
+		oifname "{prefix}*" meta l4proto udp ip saddr @tasks ct mark set {PROXIED_FLOW} delete @udp_by_task {{ {FLOW} }}
 	}}
 	chain forward {{
 		type filter hook forward priority filter; policy accept;
@@ -120,49 +131,31 @@ table inet {table} {{
 		oifname != "{prefix}*" oifname != "lo" ip saddr @pools ip daddr != @pools masquerade
 	}}
 }}
-"#
+{flush}{elements}{rollback}"#
     )
-}
-
-/// Renders the sets with their elements.
-fn render_sets(state: &NetState) -> String {
-    const ADDRESSES: &str = "type ipv4_addr";
-    const BLOCKS: &str = "type ipv4_addr\n\t\tflags interval";
-    const PAIRS: &str = "type ipv4_addr . ipv4_addr\n\t\tflags interval";
-    let networks = || state.networks.iter();
-    let tasks = state.sources.iter().map(|(_, address)| address.to_string());
-    let all = [
-        ("pools", BLOCKS, elements(networks().map(cidr))),
-        ("sources", "type ifname . ipv4_addr", elements(state.sources.iter().map(source))),
-        ("tasks", ADDRESSES, elements(tasks)),
-        ("networks", PAIRS, elements(networks().filter(is_joined).map(network))),
-        ("inner", BLOCKS, elements(networks().filter(is_internal).map(cidr))),
-    ];
-    let set = |(name, kind, members)| format!("\tset {name} {{\n\t\t{kind}\n{members}\t}}\n");
-    all.map(set).concat()
 }
 
 /// Renders an idempotent transaction that adds the elements.
 #[must_use]
-pub(crate) fn render_add(names: &Names, elements: &Elements) -> String {
+pub(crate) fn render_add(names: &Names, elements: &NetState) -> String {
     element_commands(names, "add", elements)
 }
 
 /// Renders an idempotent transaction that removes the elements.
 #[must_use]
-pub(crate) fn render_remove(names: &Names, elements: &Elements) -> String {
+pub(crate) fn render_remove(names: &Names, elements: &NetState) -> String {
     // `destroy element` would do this in one step, but needs Linux 6.3 and nft 1.0.7.
     element_commands(names, "add", elements) + &element_commands(names, "delete", elements)
 }
 
-/// Renders an idempotent transaction that removes the table.
+/// Renders an idempotent transaction that removes the tables.
 #[must_use]
 pub(crate) fn render_teardown(names: &Names) -> String {
-    let table = &names.table;
-    format!("add table inet {table}\ndelete table inet {table}\n")
+    let tables = [format!("inet {}", names.table), direct::rollback_table(names)];
+    tables.map(|table| format!("add table {table}\ndelete table {table}\n")).concat()
 }
 
-fn element_commands(names: &Names, verb: &str, change: &Elements) -> String {
+fn element_commands(names: &Names, verb: &str, change: &NetState) -> String {
     let mut text = String::new();
     let set_definitions = [
         ("sources", change.sources.iter().map(source).collect::<Vec<_>>()),
@@ -179,14 +172,6 @@ fn element_commands(names: &Names, verb: &str, change: &Elements) -> String {
         }
     }
     text
-}
-
-fn elements(items: impl Iterator<Item = String>) -> String {
-    let items: Vec<String> = items.collect();
-    if items.is_empty() {
-        return String::new();
-    }
-    format!("\t\telements = {{ {} }}\n", items.join(", "))
 }
 
 fn source((link, address): &(String, Ipv4Addr)) -> String {
@@ -233,8 +218,8 @@ mod tests {
         }
     }
 
-    fn one_task() -> Elements {
-        Elements {
+    fn one_task() -> NetState {
+        NetState {
             sources: [("skabcd000000001".to_owned(), Ipv4Addr::new(10, 210, 1, 2))].into(),
             networks: [(subnet(1, 24), Connectivity::Full)].into(),
         }
@@ -243,12 +228,12 @@ mod tests {
     #[test]
     fn renders_empty_table() {
         let text = render(&names(), &NetState::default());
-        assert!(!text.contains("elements"), "{text}");
+        assert!(!text.contains("element"), "{text}");
     }
 
     #[test]
     fn renders_full_table() {
-        let Elements { sources, mut networks } = one_task();
+        let NetState { sources, mut networks } = one_task();
         networks.extend([
             (subnet(2, 24), Connectivity::ExternalOnly),
             (subnet(3, 24), Connectivity::Internal),
@@ -277,6 +262,6 @@ mod tests {
             delete element inet skep pools { 10.210.1.0/24 }
         "#]]
         .assert_eq(&render_remove(&names(), &one_task()));
-        assert_eq!(render_add(&names(), &Elements::default()), "");
+        assert_eq!(render_add(&names(), &NetState::default()), "");
     }
 }

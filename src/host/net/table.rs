@@ -7,7 +7,7 @@ use std::thread;
 
 use super::firewall::RuleEvents;
 use super::nft::NftError;
-use super::ruleset::{Elements, NetState, render, render_add, render_remove};
+use super::ruleset::{NetState, render, render_add, render_remove, render_teardown};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
 use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
@@ -32,7 +32,7 @@ impl Net {
                 .map_err(|source| NetError::Task { task: task.task, source })?;
         }
         failpoint::hit(Point::NetGuarded);
-        let elements = Elements {
+        let elements = NetState {
             sources: task.addresses.iter().map(|a| (link.to_owned(), a.address)).collect(),
             networks: task.addresses.iter().map(|a| (a.subnet, a.reach)).collect(),
         };
@@ -86,7 +86,7 @@ impl Net {
         let routes = socket.routes().map_err(NetError::Host)?;
         let unused = self.unused_guards(socket, &routes, Some(link.index))?;
         let task_routes = routes.iter().filter(|r| is_task_route(r) && r.link == Some(link.index));
-        let elements = Elements {
+        let elements = NetState {
             sources: task_routes.map(|r| (link.name.clone(), r.destination)).collect(),
             networks: unused.iter().filter_map(|r| self.guarded_network(r)).collect(),
         };
@@ -142,7 +142,13 @@ impl Net {
         reconcile_subnet_rules(socket)?;
         let text = render(&self.names, &state) + &self.transit_rules();
         table.installed = true;
-        self.nft.apply("create the table", &text).map_err(NetError::Nft)?;
+        table.applied_direct = None;
+        if let Err(error) = self.nft.apply("create the table", &text) {
+            // The table of another release may define a set or a chain differently.
+            log::debug!("deleting the nft table first: {error}");
+            let text = render_teardown(&self.names) + &text;
+            self.nft.apply("create the table", &text).map_err(NetError::Nft)?;
+        }
         self.reconcile_firewalls(table).iter().for_each(|warning| log::warn!("{warning}"));
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! them.
 
 mod address_events;
+pub(crate) mod conntrack;
 mod delivery;
 mod floating_ip;
 mod link;
@@ -16,7 +17,7 @@ mod subnet_rules;
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{Socket as RawSocket, SocketAddr};
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -125,7 +126,16 @@ pub struct Socket {
 impl Socket {
     /// Opens a socket in the calling thread's network namespace.
     pub fn open() -> Result<Self> {
-        let mut raw = RawSocket::new(NETLINK_ROUTE).map_err(NetlinkError::Open)?;
+        Self::open_protocol(NETLINK_ROUTE)
+    }
+
+    /// Opens a socket for [`conntrack`].
+    pub(crate) fn open_netfilter() -> Result<Self> {
+        Self::open_protocol(NETLINK_NETFILTER)
+    }
+
+    fn open_protocol(protocol: isize) -> Result<Self> {
+        let mut raw = RawSocket::new(protocol).map_err(NetlinkError::Open)?;
         raw.bind_auto().map_err(NetlinkError::Open)?;
         let timeout = TimeVal::seconds(RECEIVE_TIMEOUT_SECS);
         setsockopt(&raw, sockopt::ReceiveTimeout, &timeout)
@@ -179,6 +189,12 @@ impl Socket {
     /// Reads a complete response. Also returns whether the kernel flagged it as interrupted.
     fn receive(&self, operation: &str) -> Result<(Vec<Response>, bool)> {
         let mut found = Vec::new();
+        let interrupted = self.receive_each(operation, &mut |response| found.push(response))?;
+        Ok((found, interrupted))
+    }
+
+    /// Like [`Self::receive`], but passes each message to `handle`.
+    fn receive_each(&self, operation: &str, handle: &mut dyn FnMut(Response)) -> Result<bool> {
         let mut interrupted = false;
         loop {
             let (bytes, _) = self.raw.recv_from_full().map_err(|source| NetlinkError::Receive {
@@ -191,11 +207,9 @@ impl Socket {
                 }
                 interrupted |= response.flags & DUMP_INTERRUPTED != 0;
                 match response.kind {
-                    DONE => return Ok((found, interrupted)),
-                    ERROR => {
-                        return parse_ack(operation, &response.body).map(|()| (found, interrupted));
-                    }
-                    _ => found.push(response),
+                    DONE => return Ok(interrupted),
+                    ERROR => return parse_ack(operation, &response.body).map(|()| interrupted),
+                    _ => handle(response),
                 }
             }
         }

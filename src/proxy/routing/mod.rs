@@ -95,6 +95,15 @@ impl Routes {
         }
     }
 
+    /// The virtual IP that leads to the task at `address`.
+    pub(super) fn service_of(&self, address: Ipv4Addr) -> Option<Ipv4Addr> {
+        self.services.keys().copied().find(|vip| {
+            let route = self.table.overlay(&OverlayKey::Service(*vip));
+            matches!(route, Some(OverlayRoute::Service { backends, .. })
+                if backends.iter().any(|it| it.addr.ip() == address))
+        })
+    }
+
     /// Whether `address` belongs to a service, or to a task that does not run on `node`.
     pub(super) fn is_foreign(&self, address: IpAddr, node: NodeId) -> bool {
         let IpAddr::V4(address) = address.to_canonical() else { return false };

@@ -68,6 +68,11 @@ impl Udp {
         {
             // The datagram was a reply. The sender's next one starts a session, and is refused.
             self.close(cx, key);
+        } else if cx.routes.local_tasks().contains(*sender.ip())
+            && let Some(vip) = cx.routes.service_of(*task.ip())
+        {
+            // The datagram took the direct path, and the error quotes the task's own address.
+            cx.injector.reject_udp(sender, SocketAddrV4::new(vip, task.port()));
         }
     }
 

@@ -75,7 +75,7 @@ impl RuleEvents {
 
 impl Net {
     /// Adds the missing rules for task traffic to the host's firewalls. Returns a warning for each
-    /// failure.
+    /// failure. Services then stay reachable through the proxy, which needs no forwarding.
     pub(super) fn reconcile_firewalls(&self, state: &mut TableState) -> Vec<String> {
         if !state.installed {
             return Vec::new();
@@ -85,6 +85,8 @@ impl Net {
             Err(err) => vec![error_chain::format(&err)],
         };
         warnings.extend(self.reconcile_legacy(&mut state.failed_legacy_change));
+        state.is_blocked = !warnings.is_empty();
+        warnings.extend(self.apply_direct_routes(state).err().map(|err| error_chain::format(&err)));
         warnings
     }
 

@@ -1,6 +1,6 @@
 //! Tests every combination of protocol, publish mode, number of networks, endpoint mode, client
 //! location and way of addressing the server. Each row checks the reply, who sent it, and the
-//! source that the server saw.
+//! source that the server saw. The rows for a local virtual IP also check which path they take.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -15,7 +15,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
 use skep::host::net::Names;
 
-use super::{NETWORKS, Task, create_command, network_of, two_nodes, words};
+use super::{NETWORKS, StoppedProxy, Task, create_command, network_of, two_nodes, words};
 use crate::cluster::{Cluster, address};
 use crate::net::in_netns;
 use crate::node::{WAIT_TIMEOUT, pause, run_checked};
@@ -63,6 +63,7 @@ struct Spec {
     networks: usize,
     endpoint_mode: &'static str,
     published: u16,
+    replicas: usize,
 }
 
 impl Spec {
@@ -73,15 +74,18 @@ impl Spec {
             for networks in 0..=NETWORKS.len() {
                 for endpoint_mode in ["vip", "dnsrr"] {
                     let published = ports.next().unwrap();
-                    all.push(Self { publish, networks, endpoint_mode, published });
+                    all.push(Self { publish, networks, endpoint_mode, published, replicas: 1 });
                 }
             }
         }
+        let (publish, endpoint_mode, published) = (Publish::None, "vip", ports.next().unwrap());
+        all.push(Self { publish, networks: NETWORKS.len(), endpoint_mode, published, replicas: 2 });
         all
     }
 
     fn name(self) -> String {
-        format!("{:?}-{}-{}", self.publish, self.networks, self.endpoint_mode).to_lowercase()
+        let Self { publish, networks, endpoint_mode, replicas, .. } = self;
+        format!("{publish:?}-{networks}-{endpoint_mode}-{replicas}").to_lowercase()
     }
 
     /// A port on every node needs a virtual IP, as in Docker.
@@ -96,7 +100,8 @@ impl Spec {
             Publish::Host => Some("mode=host"),
             Publish::SourceClient => Some("source=client"),
         };
-        let mut flags = vec![format!("--endpoint-mode {}", self.endpoint_mode)];
+        let mut flags =
+            vec![format!("--endpoint-mode {} --replicas {}", self.endpoint_mode, self.replicas)];
         if let Some(option) = option {
             let port = format!("-p target={TARGET},published={},{option}", self.published);
             flags.extend(protocols.iter().map(|protocol| format!("{port},protocol={protocol}")));
@@ -105,6 +110,7 @@ impl Spec {
     }
 }
 
+#[derive(Clone, Copy)]
 struct Row<'a> {
     protocol: Protocol,
     /// `None` is the client outside the cluster.
@@ -119,6 +125,8 @@ struct Hosts<'a> {
     outside: &'a Path,
     /// The address of each node as its tasks see it.
     gateways: [Ipv4Addr; 2],
+    /// The proxy of the servers' node is stopped.
+    is_proxy_stopped: bool,
 }
 
 impl Row<'_> {
@@ -131,6 +139,11 @@ impl Row<'_> {
             (Via::NodePort(node), Publish::Host) => node == SERVER_NODE,
             (Via::NodePort(_), Publish::Ingress | Publish::SourceClient) => true,
         }
+    }
+
+    fn is_for_a_local_virtual_ip(&self) -> bool {
+        matches!(self.via, Via::VirtualIp(_))
+            && self.client.is_some_and(|it| it.node == SERVER_NODE)
     }
 
     /// The start of the source that the server must see if the client's socket is at `local`.
@@ -166,13 +179,14 @@ impl Row<'_> {
 
     /// Runs the row. The error says what was wrong.
     fn check(&self, hosts: &Hosts<'_>) -> Result<(), String> {
-        let timeout = if self.must_reply() { REPLY_TIMEOUT } else { SILENCE };
+        let must_reply = self.must_reply() && (!hosts.is_proxy_stopped || self.spec.replicas == 1);
+        let timeout = if must_reply { REPLY_TIMEOUT } else { SILENCE };
         let request = self.to_string();
         let result = in_netns(self.client.map_or(hosts.outside, |client| &client.netns), || {
             let to = self.destination(hosts, timeout)?;
             exchange(self.protocol, to, &request, timeout).map(|(local, reply)| (to, local, reply))
         });
-        let (to, local, reply) = match (result, self.must_reply()) {
+        let (to, local, reply) = match (result, must_reply) {
             (Err(_), false) => return Ok(()),
             (Err(error), true) => return Err(format!("no reply: {error}")),
             (Ok((.., reply)), false) => return Err(format!("unexpected reply {reply:?}")),
@@ -339,12 +353,19 @@ fn create_servers(cluster: &Cluster) -> Vec<(Spec, Task)> {
         }
     }
     let wait = |spec: Spec| {
-        let task = Task::wait(cluster, &spec.name(), SERVER_NODE);
-        let vips = if spec.endpoint_mode == "vip" { spec.networks } else { 0 };
-        assert_eq!((task.addresses.len(), task.vips.len()), (spec.networks, vips), "{}", task.name);
-        (spec, task)
+        manager.wait_running(&spec.name(), spec.replicas).into_iter().map(move |task| {
+            let task = Task::new(cluster, &spec.name(), SERVER_NODE, &task);
+            let vips = if spec.endpoint_mode == "vip" { spec.networks } else { 0 };
+            assert_eq!(
+                (task.addresses.len(), task.vips.len()),
+                (spec.networks, vips),
+                "{}",
+                task.name
+            );
+            (spec, task)
+        })
     };
-    valid.into_iter().map(wait).collect()
+    valid.into_iter().flat_map(wait).collect()
 }
 
 #[test]
@@ -376,7 +397,7 @@ fn every_combination_replies_with_the_right_source_or_not_at_all() {
 
     let outside = Path::new("/run/netns").join(&cluster.bridge);
     let gateways = [0, 1].map(|n| Names::new(&cluster.nodes[n].data_root()).gateway);
-    let hosts = Hosts { outside: &outside, gateways };
+    let hosts = Hosts { outside: &outside, gateways, is_proxy_stopped: false };
     let rows = rows(&clients, &servers);
     wait_for_routes(&rows, &hosts);
     let start = Instant::now();
@@ -384,4 +405,9 @@ fn every_combination_replies_with_the_right_source_or_not_at_all() {
     let replies = rows.iter().filter(|row| row.must_reply()).count();
     eprintln!("{} rows, {replies} with a reply, in {:?}", rows.len(), start.elapsed());
     assert!(failed.is_empty(), "{} rows failed:\n{}", failed.len(), failed.join("\n"));
+
+    let _stopped = StoppedProxy::of(&cluster.nodes[SERVER_NODE]);
+    let local: Vec<_> = rows.iter().copied().filter(Row::is_for_a_local_virtual_ip).collect();
+    let failed = failures(&local, &Hosts { is_proxy_stopped: true, ..hosts });
+    assert!(failed.is_empty(), "without the proxy:\n{}", failed.join("\n"));
 }

@@ -2,15 +2,19 @@
 //! they open sockets in the network namespaces of real tasks.
 
 mod combinations;
+mod switches;
 mod udp;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Command;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use super::Cluster;
 use crate::net::in_netns;
-use crate::node::run_checked;
+use crate::node::{Node, run_checked};
 
 /// The names and subnets of the networks. A service is on the first few.
 const NETWORKS: [(&str, [u8; 3]); 2] = [("front", [10, 50, 1]), ("back", [10, 50, 2])];
@@ -44,7 +48,24 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-/// The only task of a service.
+/// Stops a node's proxy until it is dropped. Only the direct path carries traffic meanwhile.
+struct StoppedProxy(Pid);
+
+impl StoppedProxy {
+    fn of(node: &Node) -> Self {
+        let pid = Pid::from_raw(node.proxy_pid());
+        kill(pid, Signal::SIGSTOP).unwrap();
+        Self(pid)
+    }
+}
+
+impl Drop for StoppedProxy {
+    fn drop(&mut self) {
+        kill(self.0, Signal::SIGCONT).unwrap();
+    }
+}
+
+/// A task of a service.
 struct Task {
     name: String,
     node: usize,
@@ -55,10 +76,13 @@ struct Task {
 }
 
 impl Task {
-    /// Waits until the task of service `name` runs on `node`.
+    /// Waits until the only task of service `name` runs on `node`.
     fn wait(cluster: &Cluster, name: &str, node: usize) -> Self {
+        Self::new(cluster, name, node, &cluster.nodes[0].wait_running(name, 1)[0])
+    }
+
+    fn new(cluster: &Cluster, name: &str, node: usize, task: &serde_json::Value) -> Self {
         let manager = &cluster.nodes[0];
-        let task = manager.wait_running(name, 1).remove(0);
         let netns =
             cluster.nodes[node].exec_root().join("netns").join(task["ID"].as_str().unwrap());
         let list = ["-4", "-br", "addr", "show", "eth0"];

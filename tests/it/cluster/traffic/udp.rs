@@ -16,15 +16,15 @@ const GOSSIP_PORT: u16 = 7946;
 const SESSION_EXPIRY: Duration = Duration::from_secs(8);
 
 /// A task's socket on all its addresses.
-struct Socket {
+pub(super) struct Socket {
     socket: UdpSocket,
     /// Its port at the task's address, and at the virtual IP, on the first network.
-    address: SocketAddr,
-    vip: SocketAddr,
+    pub address: SocketAddr,
+    pub vip: SocketAddr,
 }
 
 impl Socket {
-    fn bind(task: &Task, port: u16) -> Self {
+    pub(super) fn bind(task: &Task, port: u16) -> Self {
         Self::bind_to(task, Ipv4Addr::UNSPECIFIED, port)
     }
 
@@ -35,12 +35,12 @@ impl Socket {
         Self { socket, address: (task.addresses[0], port).into(), vip: (task.vips[0], port).into() }
     }
 
-    fn send(&self, data: &[u8], to: SocketAddr) {
+    pub(super) fn send(&self, data: &[u8], to: SocketAddr) {
         self.socket.send_to(data, to).unwrap();
     }
 
     #[track_caller]
-    fn receive(&self) -> (Vec<u8>, SocketAddr) {
+    pub(super) fn receive(&self) -> (Vec<u8>, SocketAddr) {
         let mut buffer = vec![0; 65_536];
         let (length, from) = self.socket.recv_from(&mut buffer).unwrap();
         buffer.truncate(length);
@@ -48,7 +48,7 @@ impl Socket {
     }
 
     #[track_caller]
-    fn expect(&self, data: &[u8], from: SocketAddr) {
+    pub(super) fn expect(&self, data: &[u8], from: SocketAddr) {
         let (received, source) = self.receive();
         assert_eq!((received.len(), source), (data.len(), from), "at {}", self.address);
         assert!(received == data, "the datagram from {from} has changed");
@@ -57,7 +57,7 @@ impl Socket {
 
 /// Sends `data` to the server at `to`, and back.
 #[track_caller]
-fn round_trip(client: &Socket, server: &Socket, to: SocketAddr, data: &[u8]) {
+pub(super) fn round_trip(client: &Socket, server: &Socket, to: SocketAddr, data: &[u8]) {
     client.send(data, to);
     server.expect(data, client.address);
     server.send(data, client.address);

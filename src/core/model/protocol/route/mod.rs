@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::collections::BTreeMap;
 
+pub use self::direct::{DirectRoute, DirectRoutes, DirectState};
 pub use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX, RESOLVER_ADDRESS, caller_name};
 pub use self::overlay::{
     FloatingIpRoute, ISOLATED_TASKS_NAME, OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole,
@@ -32,6 +33,7 @@ pub(crate) const OVERLAY_MAX: usize = 65_536;
 /// Maximum backends per listener, so that a full listener fits into one control packet.
 pub(crate) const BACKENDS_MAX: usize = 1_024;
 
+mod direct;
 mod overlay;
 
 /// A listener's identity. Changing any field closes one socket and opens another.

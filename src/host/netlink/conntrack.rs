@@ -1,0 +1,38 @@
+//! Counts the flows that the kernel tracks (ctnetlink).
+
+use nix::libc::AF_INET;
+
+use super::{DUMP, REQUEST, Request, Result, Socket, attributes};
+
+/// `NFNL_SUBSYS_CTNETLINK << 8` with `IPCTNL_MSG_CT_GET`.
+const GET: u16 = 1 << 8 | 1;
+
+/// Length of `nfgenmsg`.
+const HEADER_LEN: usize = 4;
+
+/// `CTA_MARK` and `CTA_MARK_MASK`.
+const MARK: u16 = 8;
+const MARK_MASK: u16 = 21;
+
+/// The nested attributes `CTA_PROTOINFO`, `CTA_PROTOINFO_TCP` and `CTA_PROTOINFO_TCP_STATE`.
+const TCP_STATE_PATH: [u16; 3] = [4, 1, 1];
+
+/// From `TCP_CONNTRACK_ESTABLISHED` to `TCP_CONNTRACK_CLOSE_WAIT`, which includes half-closed ones.
+const OPEN_STATES: std::ops::RangeInclusive<u8> = 3..=5;
+
+/// The number of IPv4 flows with this conntrack mark, without the TCP connections that are not open.
+pub(crate) fn count_open(socket: &mut Socket, mark: u32) -> Result<u64> {
+    const OPERATION: &str = "list the tracked connections";
+    let family = u8::try_from(AF_INET).unwrap_or_default();
+    let request = Request::new(GET, &[family, 0, 0, 0]);
+    let mut request = request.with(MARK, &mark.to_be_bytes()).with_u32(MARK_MASK, u32::MAX);
+    socket.send(OPERATION, &mut request, REQUEST | DUMP)?;
+    let mut count = 0;
+    socket.receive_each(OPERATION, &mut |flow| {
+        let state = TCP_STATE_PATH.iter().fold(flow.body.get(HEADER_LEN..), |bytes, kind| {
+            attributes(bytes?).find(|it| it.0 == *kind).map(|it| it.1)
+        });
+        count += u64::from(state.and_then(<[u8]>::first).is_none_or(|it| OPEN_STATES.contains(it)));
+    })?;
+    Ok(count)
+}
