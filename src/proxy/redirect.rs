@@ -1,8 +1,9 @@
 //! Receives the task traffic that the netfilter rules (`host::net`) redirect to the proxy: DNS, and
-//! all cluster traffic except that between tasks on the same network and node.
+//! all cluster traffic except that between tasks on the same network and node, by address or on the
+//! direct path.
 //!
-//! TCP is accepted with TPROXY, so the socket's local address is the original destination, and the
-//! kernel holds no per-service state. UDP carries the destination in a control message. The rules
+//! TCP is accepted with TPROXY, so the socket's local address is the original destination.
+//! UDP carries the destination in a control message. The rules
 //! drop packets whose source address does not belong to the sending interface, so the source
 //! identifies the task.
 //!
