@@ -2,10 +2,9 @@
 //! all cluster traffic except that between tasks on the same network and node, by address or on the
 //! direct path.
 //!
-//! TCP is accepted with TPROXY, so the socket's local address is the original destination.
-//! UDP carries the destination in a control message. The rules
-//! drop packets whose source address does not belong to the sending interface, so the source
-//! identifies the task.
+//! TCP is accepted with TPROXY, so the socket's local address is the original destination. UDP
+//! carries the destination in a control message. The rules drop packets whose source address does not
+//! belong to the sending interface, so the source identifies the task.
 //!
 //! The first packets of a flow are only copied to the proxy through netfilter log groups, so a host
 //! firewall cannot drop them. One group delivers SYNs, and the other delivers pings, port

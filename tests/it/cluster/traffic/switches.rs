@@ -115,6 +115,9 @@ fn open_flows_keep_their_task_through_restarts_and_scaling() {
         metrics.contains("\nskep_proxy_connections 1\n").then_some(())
     });
 
+    // These are idle during the changes, so the proxy cannot learn which task has them.
+    let idle = [0; 4].map(|_| Socket::bind(&client, 0));
+    idle.iter().for_each(|it| round_trip(it, &receiver, receiver.vip, b"before"));
     cluster.nodes[0].kill_daemon();
     cluster.nodes[0].start_daemon();
     receiver.send(b"unrequested", senders[0].address);
@@ -126,6 +129,8 @@ fn open_flows_keep_their_task_through_restarts_and_scaling() {
         cluster.nodes[0].ok(&["service", "scale", "server=2"]);
         wait_for_path(&cluster, &client, vip, false);
     });
+
+    idle.iter().for_each(|it| round_trip(it, &receiver, receiver.vip, b"after"));
 
     // Only the first task has these sockets, and scaling down removes the second.
     let proxied = connect(&client, &server, PORT + 1);
