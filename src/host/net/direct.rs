@@ -6,6 +6,10 @@
 //! port collisions with the proxy's connections. Once a task is gone, the peer's packets go to the
 //! proxy's listener, which resets them. An entry of conntrack expires after five idle days.
 //!
+//! After another program has flushed the rules, a server's packets reach the client untranslated until
+//! the daemon has restored them. The client's reset would end only the server's side. A task therefore
+//! ignores the packets of an unknown connection for the first seconds.
+//!
 //! **UDP** is rewritten for each datagram, before conntrack. With DNAT, a flow would stay with a task
 //! that has stopped, and a socket that also sends to the task's own address would get another source
 //! port. Two sets remember the flows, by the virtual IP and by the task's address. The kernel limits
@@ -18,7 +22,9 @@
 
 use std::fmt::Write as _;
 
-use super::{Names, Net, NetError, Result, TableState};
+use super::table::is_task_route;
+use super::{Names, Net, NetError, Result, TableState, TaskAddress, TaskNet};
+use crate::base::collections::BTreeSet;
 use crate::host::netlink::{Socket, conntrack};
 use crate::model::protocol::route::{DirectRoutes, DirectState, RouteTable};
 
@@ -59,8 +65,13 @@ impl Net {
 
     /// The numbers of open TCP connections and of UDP flows on the direct path.
     pub(crate) fn count_direct_flows() -> Result<(u64, u64)> {
+        // The entries of a removed task stay until they expire.
+        let routes = Socket::open().and_then(|mut it| it.routes()).map_err(NetError::Host)?;
+        let tasks: BTreeSet<_> =
+            routes.iter().filter(|it| is_task_route(it)).map(|it| it.destination).collect();
         let mut socket = Socket::open_netfilter().map_err(NetError::Host)?;
-        let mut count = |mark| conntrack::count_open(&mut socket, mark).map_err(NetError::Host);
+        let mut count =
+            |mark| conntrack::count_open(&mut socket, mark, &tasks).map_err(NetError::Host);
         Ok((count(TCP_FLOW)?, count(UDP_FLOW)?))
     }
 }
@@ -89,6 +100,10 @@ pub(super) fn render_table(Names { link_prefix: prefix, mark, .. }: &Names) -> S
 		ct mark set {TCP_FLOW:#010x} dnat ip to ip daddr map @backends
 		goto taken
 	}}
+	chain tcp_reset {{
+		type filter hook input priority 110; policy accept;
+		meta mark {mark:#010x} ct mark {TCP_FLOW:#010x} ct direction reply ip saddr set ct reply ip saddr
+	}}
 	chain udp_request {{
 		ip saddr . ip daddr @hairpins return
 		ip daddr @direct ip saddr . ip daddr @networks goto udp_to_backend
@@ -115,6 +130,41 @@ pub(super) fn render_table(Names { link_prefix: prefix, mark, .. }: &Names) -> S
 		update @udp_by_task {{ {REVERSE} }} ip saddr set ip saddr map @vips update @udp_by_vip {{ {REVERSE} }}
 	}}
 "#
+    )
+}
+
+/// The table in a task's own namespace that delays its resets. Only a client's ports need that.
+pub(super) fn render_task_table(task: &TaskNet) -> String {
+    let key = "ip saddr . tcp sport . tcp dport";
+    let set = |timeout| {
+        format!(
+            "type ipv4_addr . inet_service . inet_service; flags dynamic, timeout; timeout {timeout}; gc-interval 10m;"
+        )
+    };
+    let (known, recent) = (set("5m"), set("5s"));
+    let rule = |it: &TaskAddress| {
+        format!("\t\tip saddr {} ip daddr {} goto unknown\n", it.subnet, it.address)
+    };
+    let rules: String = task.addresses.iter().map(rule).collect();
+    format!(
+        "add table ip skep_resets
+flush table ip skep_resets
+table ip skep_resets {{
+	set known {{ {known} }}
+	set recent {{ {recent} }}
+	chain prerouting {{
+		type filter hook prerouting priority filter; policy accept;
+		ct state new,invalid tcp flags & (syn | rst) == 0 tcp dport >= 32768 jump untracked
+	}}
+	chain untracked {{
+{rules}	}}
+	chain unknown {{
+		socket transparent {{ 0, 1 }} accept
+		{key} != @known add @known {{ {key} }} add @recent {{ {key} }}
+		{key} @recent drop
+	}}
+}}
+"
     )
 }
 

@@ -37,16 +37,19 @@ fn parse_line(line: &str, port: u16, state: &str) -> Option<ListeningSocket> {
     if u16::from_str_radix(local_port, 16) != Ok(port) || *fields.get(3)? != state {
         return None;
     }
-    // The kernel prints an address as 32-bit words in host byte order.
+    Some(ListeningSocket { address: parse_address(address)?, inode: fields.get(9)?.parse().ok()? })
+}
+
+/// The kernel prints an address as 32-bit words in host byte order.
+pub(super) fn parse_address(text: &str) -> Option<IpAddr> {
     let mut bytes = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    for start in (0..text.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(text.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
     }
-    let address = match <[u8; 4]>::try_from(&bytes[..]) {
+    Some(match <[u8; 4]>::try_from(&bytes[..]) {
         Ok(v4) => IpAddr::from(v4),
         Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-    };
-    Some(ListeningSocket { address, inode: fields.get(9)?.parse().ok()? })
+    })
 }
 
 impl ListeningSocket {

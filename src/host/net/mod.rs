@@ -28,6 +28,7 @@ mod firewall;
 mod forwarding;
 mod host_networks;
 mod kill_switch;
+mod linger;
 pub(crate) mod listeners;
 mod mtu;
 mod names;
@@ -267,7 +268,7 @@ impl Net {
         Ok(endpoint)
     }
 
-    /// Removes a task's network. Idempotent.
+    /// Removes a task's network, after up to a minute if it has unsent data. Idempotent.
     ///
     /// # Errors
     /// Returns the first failure, but still runs the remaining steps.
@@ -276,7 +277,10 @@ impl Net {
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let found = socket.link(&link).map_err(|source| NetError::Task { task, source })?;
         let unlinked = match found.filter(|link| self.is_task_link(link)) {
-            Some(link) => self.delete(&mut socket, &link),
+            Some(link) => {
+                log_err_chain!(warn, self.linger(task, &mut socket), "task {task} may lose data");
+                self.delete(&mut socket, &link)
+            }
             None if self.netns_path(task).exists() => self.clean_up_stale(&mut socket),
             None => Ok(()),
         };

@@ -12,11 +12,11 @@
 use std::net::Ipv4Addr;
 
 use super::steps::TASK_LINK;
-use super::{Net, NetError, Result, TaskNet, sysctl};
+use super::{Net, NetError, Result, TaskNet, direct, sysctl};
 use crate::model::protocol::route::RESOLVER_ADDRESS;
 
 impl Net {
-    /// Installs the table. Call it after [`Net::setup_task`]. Idempotent.
+    /// Installs the table, and that of the direct path. Call it after [`Net::setup_task`]. Idempotent.
     ///
     /// # Errors
     /// When the namespace cannot be entered or nft rejects the table.
@@ -34,6 +34,7 @@ impl Net {
                 "add rule ip skep_dns output tcp dport 53 ip daddr {gateway} dnat to {server}\n"
             );
         }
+        table += &direct::render_task_table(task);
         self.in_namespace(task.task, &|| {
             sysctl::set(&format!("ipv4/conf/{TASK_LINK}/route_localnet"), "1")
                 .map_err(NetError::Sysctl)?;

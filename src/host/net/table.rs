@@ -208,7 +208,7 @@ const fn is_guard_route(route: &Route) -> bool {
     route.protocol == ROUTE_PROTOCOL && matches!(route.kind, RouteKind::Unreachable)
 }
 
-const fn is_task_route(route: &Route) -> bool {
+pub(super) const fn is_task_route(route: &Route) -> bool {
     route.protocol == ROUTE_PROTOCOL && route.prefix == 32 && matches!(route.kind, RouteKind::Link)
 }
 

@@ -1,6 +1,6 @@
 //! Tests that clients do not notice when a service changes between the direct path and the proxy.
 
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{self, BufRead as _, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -44,6 +44,12 @@ fn wait_for_path(cluster: &Cluster, client: &Task, vip: Ipv4Addr, is_direct: boo
         let _stopped = StoppedProxy::of(node);
         (responds() == is_direct).then_some(())
     });
+}
+
+#[track_caller]
+fn wait_for_connections(cluster: &Cluster, count: u32) {
+    let (node, line) = (&cluster.nodes[0], format!("\nskep_proxy_connections {count}\n"));
+    node.wait(&line, || node.api_get("/metrics").ok()?.contains(&line).then_some(()));
 }
 
 /// Both ends of a connection through the server's virtual IP.
@@ -110,10 +116,7 @@ fn open_flows_keep_their_task_through_restarts_and_scaling() {
     datagrams();
     let metrics = cluster.nodes[0].api_get("/metrics").unwrap();
     assert!(metrics.contains("\nskep_proxy_udp_clients 4\n"), "{metrics}");
-    cluster.nodes[0].wait("one open connection", || {
-        let metrics = cluster.nodes[0].api_get("/metrics").ok()?;
-        metrics.contains("\nskep_proxy_connections 1\n").then_some(())
-    });
+    wait_for_connections(&cluster, 1);
 
     // These are idle during the changes, so the proxy cannot learn which task has them.
     let idle = [0; 4].map(|_| Socket::bind(&client, 0));
@@ -170,4 +173,40 @@ fn the_proxy_takes_over_where_the_kernel_cannot_forward() {
     firewall.stdin.take().unwrap().write_all(b"delete table inet owned\n").unwrap();
     firewall.wait().unwrap();
     wait_for_path(&cluster, &client, vip, true);
+}
+
+#[test]
+fn a_slow_reader_gets_the_last_data_of_a_task_that_has_exited() {
+    let (cluster, client, server) = cluster();
+    let (node, [reader, writer]) = (&cluster.nodes[0], connect(&client, &server, PORT));
+    writer.set_nonblocking(true).unwrap();
+    let written: usize = std::iter::from_fn(|| (&writer).write(&[0; 65_536]).ok()).sum();
+    drop(writer);
+    node.ok(&["service", "update", "-d", "--force", "server"]);
+    node.wait("the old task's exit", || node.tasks("server", "shutdown").pop());
+    // Nothing shows that the node has decided to wait, so it gets time to remove the network.
+    thread::sleep(Duration::from_secs(2));
+    assert_eq!(io::copy(&mut &reader, &mut io::sink()).unwrap(), written as u64);
+    node.wait("the removal of the old task", || (!server.netns.exists()).then_some(()));
+}
+
+#[test]
+fn a_sending_server_survives_a_firewall_reload_and_is_reset_once_its_client_is_gone() {
+    let (cluster, client, server) = cluster();
+    let (node, [reader, writer]) = (&cluster.nodes[0], connect(&client, &server, PORT));
+    writer.set_nodelay(true).unwrap();
+    under_load(&client, &[&|| (&writer).write_all(b"?").unwrap()], || {
+        for _ in 0..3 {
+            run_checked(node.command("nft").args(["flush", "ruleset"]));
+            wait_for_path(&cluster, &client, server.vips[0], true);
+        }
+    });
+    (&writer).write_all(b"!").unwrap();
+    io::BufReader::new(&reader).skip_until(b'!').unwrap();
+
+    node.ok(&["service", "rm", "client"]);
+    node.wait("the removal of the client", || (!client.netns.exists()).then_some(()));
+    wait_for_connections(&cluster, 0);
+    (&writer).write_all(b"?").unwrap();
+    assert_eq!((&writer).read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
