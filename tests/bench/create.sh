@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # `service create` until the task runs, against plain `runc run` of the same bundle, alternating in one
-# run; then the fsyncs of one create.
+# run; then the fsyncs of one create. Fails if the median difference or the fsyncs miss their budgets.
 #   usage: sudo tests/bench/create.sh [ROUNDS]     (default 30; SKEP=path skips the release build)
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
 . "$top/tests/lib/node.sh"
+. "$top/tests/lib/budgets.sh"
 rounds=${1:-30}
 need_root tests/bench/create.sh
 need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static strace:strace curl:curl jq:jq
@@ -76,7 +77,9 @@ echo "rounds $rounds (milliseconds)"
 echo "  service create -> running   p50 $our50   p99 $our99"
 echo "  runc run of the same bundle p50 $their50   p99 $their99"
 awk -v a="$our50" -v b="$their50" -v c="$our99" -v d="$their99" 'BEGIN {
-  printf "  difference                  p50 %.1f (budget 50)   p99 %.1f (budget 150)\n", a - b, c - d }'
+  printf "  difference                  p50 %.1f   p99 %.1f\n", a - b, c - d }'
+mapfile -t differences < <(paste "$ours" "$theirs" | awk '{ print ($1 - $2) / 1000 }')
+at_most "milliseconds over runc run" 50 "${differences[@]}"
 
 sleep 2
 strace -f -qq -y -e signal=none -e trace=fsync,fdatasync,sync_file_range,syncfs -o "$node_dir/trace" -p "$node_pid" &
@@ -89,7 +92,10 @@ kill "$tracer"
 wait "$tracer" 2>/dev/null || :
 log=$(grep -c '/raft' "$node_dir/trace" || :)
 all=$(grep -cE 'fsync|fdatasync|sync_file_range|syncfs' "$node_dir/trace" || :)
-echo "fsyncs of one create: $log for the log (budget 3), $((all - log)) for the task (budget 3)"
+at_most "fsyncs of one create for the log" 3 "$log"
+at_most "fsyncs of one create for the task" 3 $((all - log))
 sed 's/^[0-9]* */    /' "$node_dir/trace"
 # runc leaves the folder above its container's.
 find /sys/fs/cgroup -depth -type d -name skep-bench -exec rmdir {} +
+[ "$log" -gt 0 ] || die "strace recorded no fsync of the log"
+enforce_budgets

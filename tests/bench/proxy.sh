@@ -5,7 +5,8 @@
 # thread that works (docker-proxy by GOMAXPROCS). In each round each case is run with each proxy in turn, so that
 # noise hits all alike. Prints the memory of idle connections, then medians: requests per second and their spread ·
 # p99 in ms · proxy CPU in µs per request, and how ours compares with HAProxy's best (above 1.00 is better for
-# requests, below is better for p99 and CPU) and with no proxy.
+# requests, below is better for p99 and CPU) and with no proxy. Fails if skep serves fewer requests per second than
+# HAProxy in a case, by more than the noise.
 #
 #   tests/bench/proxy.sh                  # 9 rounds of 1 s: 15 minutes
 #   ROUNDS=7 SECONDS_EACH=10 tests/bench/proxy.sh
@@ -25,6 +26,7 @@ CASES=${CASES:-keep/1k/1 keep/1k/50 keep/1k/500 close/1k/1 close/1k/50 close/1k/
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
 . "$top/tests/lib/node.sh"
+. "$top/tests/lib/budgets.sh"
 . "$top/tests/lib/proxies.sh"
 need_root tests/bench/proxy.sh
 need_packages haproxy:haproxy nginx:nginx-light wrk:wrk ab:apache2-utils ip:iproute2 python3:python3-minimal
@@ -123,3 +125,5 @@ done
 rivals="haproxy,splice direct${BEFORE:+ before}"
 idle_memory
 compare_proxies
+check_request_rates haproxy splice
+enforce_budgets

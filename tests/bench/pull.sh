@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # `skep pull` of one gzip layer from a registry on loopback, against `tar xzf` plus `sync` of the same
 # layer, alternating in one run. Also prints the memory that a pull adds, for one and for three layers.
+# Fails if the ratio of the times misses its budget.
 #   usage: sudo tests/bench/pull.sh [ROUNDS]   (default 7)
 #   SKEP=path skips the release build; LAYER_MB sets the compressed size (default 193).
 # shellcheck source=/dev/null disable=SC2154
@@ -8,6 +9,7 @@ set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
 . "$top/tests/lib/node.sh"
+. "$top/tests/lib/budgets.sh"
 . "$top/tests/lib/registry.sh"
 rounds=${1:-7}
 layer_bytes=$((${LAYER_MB:-193} * 1000000))
@@ -147,7 +149,10 @@ echo "layer: $(($(stat -c %s "$layer") / 1000000)) MB as gzip, $(du -sB 1000000 
 {
   echo "  skep pull, s                 $(spread '$1 / 1e6')"
   echo "  tar xzf and sync, s          $(spread '$2 / 1e6')"
-  echo "  ratio                        $(spread '$1 / $2'), budget 0.7"
+  echo "  ratio                        $(spread '$1 / $2')"
   echo "  added MiB, one layer         $(spread '$3 / 1024'), budget 16"
 }
 echo "  added MiB, three layers      $(awk -v kib="$added" 'BEGIN { printf "%.2f", kib / 1024 }'), budget 16"
+mapfile -t ratios < <(awk '{ print $1 / $2 }' "$node_dir/results")
+at_most "skep pull / tar xzf and sync" 0.8 "${ratios[@]}"
+enforce_budgets

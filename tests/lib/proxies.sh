@@ -87,16 +87,21 @@ median() { sort -n | awk '{ v[NR] = $1 } END { if (NR) print NR % 2 ? v[(NR + 1)
 # Half of what lies between the best and the worst run, in percent of the median.
 spread() { sort -n | awk '{ v[NR] = $1 } END { m = v[int((NR + 1) / 2)]; printf "%.0f", m ? 50 * (v[NR] - v[1]) / m : 0 }'; }
 
+# Prints skep's result divided by that of another proxy, for each round.
+round_ratios() { # case, proxy, field of the results
+  awk -v c="$1" -v name="$2" -v field="$3" '
+    $1 == c && $2 == "skep" { ours[++n] = $field }
+    $1 == c && $2 == name { theirs[++m] = $field }
+    END { for (i = 1; i <= m; i++) if (theirs[i] > 0) print ours[i] / theirs[i] }' "$work/results"
+}
+
 # of NAME,NAME…: how skep compares with the best of these in requests, p99 and, where they take any, CPU of a request:
 # the median of the rounds' ratios, because the machine is not as fast in each round.
 against() { # case, names
   local name field
   for field in 3 4 5; do
     for name in ${2//,/ }; do
-      awk -v c="$1" -v name="$name" -v field=$field '
-        $1 == c && $2 == "skep" { ours[++n] = $field }
-        $1 == c && $2 == name { theirs[++m] = $field }
-        END { for (i = 1; i <= m; i++) if (theirs[i] > 0) print ours[i] / theirs[i] }' "$results" | median
+      round_ratios "$1" "$name" $field | median
     done | sort -n | if [ $field = 3 ]; then head -n 1; else tail -n 1; fi
   done | awk '$1 != "" { text = text (text ? " · " : "") sprintf("%.2f", $1) } END { printf " | %-20s", text }'
 }
@@ -127,5 +132,19 @@ compare_proxies() {
     done
     for group in $rivals; do against "$case" "$group"; done
     echo
+  done
+}
+
+# Checks that skep serves at least as many requests per second as each of these proxies that has run.
+# Call it after compare_proxies. Needs tests/lib/budgets.sh.
+check_request_rates() { # proxies
+  local case proxy ratios
+  [[ " $PROXIES " == *' skep '* ]] || return 0
+  for case in $CASES; do
+    for proxy in "$@"; do
+      [[ " $PROXIES " == *" $proxy "* ]] || continue
+      mapfile -t ratios < <(round_ratios "$case" "$proxy" 3)
+      at_least "$case, requests/s of skep / $proxy" 1 "${ratios[@]}"
+    done
   done
 }
