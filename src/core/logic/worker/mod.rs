@@ -146,7 +146,13 @@ impl Worker {
         match input {
             Input::Tick => {}
             Input::Assignments(assignments) => self.apply_assignments(now, assignments, out),
-            Input::Mesh(update) => self.routes.apply_mesh_update(update),
+            Input::Mesh(update) => {
+                self.routes.apply_mesh_update(update, self.config.node);
+                // Only the table depends on the records.
+                if !self.routes.is_due(now.mono) {
+                    return;
+                }
+            }
             Input::Interfaces(interfaces) => self.routes.set_interfaces(interfaces),
             Input::SessionLost => self.session.close(now.mono),
             Input::Removed => self.handle_node_removed(now),
@@ -215,7 +221,8 @@ impl Worker {
     pub fn deadline(&self) -> Option<Time> {
         let wake = self.tasks.values().filter_map(|state| state.wake);
         let session = self.session.deadline(self.tasks.values());
-        wake.chain(self.table_hold_until).chain(self.next_successor_at).chain(session).min()
+        let table = self.table_hold_until.or_else(|| self.routes.deadline());
+        wake.chain(table).chain(self.next_successor_at).chain(session).min()
     }
 
     /// The current mesh records.
@@ -344,7 +351,8 @@ impl Worker {
         self.session.start();
         self.table_hold_until = None;
         self.files.clear();
-        self.routes.apply_mesh_update(Update { complete: true, ..Update::default() });
+        self.routes
+            .apply_mesh_update(Update { complete: true, ..Update::default() }, self.config.node);
         // Skip recovered tasks that are unassigned and not running: stopping them would remove
         // them.
         let should_stop = |it: &&mut TaskMachine| it.assigned || it.host == HostState::Running;
@@ -444,7 +452,7 @@ impl Worker {
             self.routes.await_interface(state, now);
         }
         self.routes.set_connected(self.session.is_open());
-        self.routes.update(&self.config, &self.tasks, &self.networks, &self.chains, out);
+        self.routes.update(now.mono, &self.config, &self.tasks, &self.networks, &self.chains, out);
         let generation = self.routes.generation();
         for state in self.tasks.values_mut() {
             if let Some(stopping) = &mut state.stopping

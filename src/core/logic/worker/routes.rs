@@ -7,6 +7,10 @@
 //! A task leaves the table before it stops. It gets its stop signal when the proxy acknowledges
 //! that table, after a timeout, or immediately if its lease expires. Existing connections stay open
 //! until the task closes them, so it can finish its responses within the grace period.
+//!
+//! A rebuild takes time in proportion to the table, so one rebuild per change would make the cost of
+//! a large deploy quadratic. Rebuilds for changes that can wait are therefore rate-limited
+//! ([`Urgency`]). The limit allows bursts, so it does not delay a single change.
 
 use std::sync::Arc;
 
@@ -15,9 +19,11 @@ use super::io::{Config, Output, RefusedPort};
 use super::next_step::INTERFACE_TIMEOUT;
 use super::task_machine::{Desired, HostState, TaskMachine};
 use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, TaskId};
-use crate::base::time::Now;
-use crate::logic::mesh::{self, InterfaceAddresses, LocalTask, MeshRecords, PublishedPort, Update};
+use crate::base::id::{NetworkId, NodeId, TaskId};
+use crate::base::time::{Now, Span, Time};
+use crate::logic::mesh::{
+    self, InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPort, Update,
+};
 use crate::logic::template::Context;
 use crate::model::network::{Connectivity, Network};
 use crate::model::protocol::route::{ListenKey, Listener, OverlayRoute, RouteTable};
@@ -29,6 +35,55 @@ pub const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
 /// A task is rejected after this many dynamically assigned port numbers were refused.
 pub(crate) const DYNAMIC_PORT_ATTEMPTS_MAX: u32 = 8;
+
+/// The time between rate-limited rebuilds, for each route of the table.
+const REBUILD_INTERVAL_PER_ROUTE: Span = Span::from_nanos(200_000);
+
+/// The longest time between rate-limited rebuilds, and so the longest delay of a change.
+pub(super) const REBUILD_INTERVAL_MAX: Span = Span::from_millis(250);
+
+/// Rebuilds are not delayed until their intervals add up to this.
+const REBUILD_BURST: Span = Span::from_secs(1);
+
+/// How soon the table must be rebuilt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    /// The table is current.
+    #[default]
+    None,
+    /// A service has changed, or a local task that has no traffic yet. A task that starts or stops
+    /// causes an immediate rebuild, which includes these changes.
+    RateLimited,
+    Immediate,
+}
+
+impl Urgency {
+    fn of_record(record: &MeshRecord, local_node: NodeId) -> Self {
+        match record {
+            // The table takes this node's tasks from the worker.
+            MeshRecord::Task { node, .. } if *node == local_node => Self::None,
+            MeshRecord::Service { .. } => Self::RateLimited,
+            MeshRecord::Task { .. } | MeshRecord::Node { .. } | MeshRecord::FloatingIp(_) => {
+                Self::Immediate
+            }
+        }
+    }
+
+    fn of_local_tasks(old: &[LocalTask], new: &[LocalTask]) -> Self {
+        // Dynamic host ports are chosen among those that the table lacks.
+        let is_urgent = |it: &&LocalTask| {
+            let has_host_port = it.ports.iter().any(|port| port.mode == PublishMode::Host);
+            it.serving || it.fallback || !it.attached.is_empty() || has_host_port
+        };
+        if old == new {
+            Self::None
+        } else if old.iter().filter(is_urgent).eq(new.iter().filter(is_urgent)) {
+            Self::RateLimited
+        } else {
+            Self::Immediate
+        }
+    }
+}
 
 /// The route table, its inputs and the generation that the proxy applied.
 #[derive(Debug, Default)]
@@ -42,9 +97,12 @@ pub(super) struct Routes {
     interfaces: InterfaceAddresses,
     /// The worker has a session with a leader.
     connected: bool,
-    /// An input other than `locals` changed since the table was built.
-    dirty: bool,
-    /// The proxy may hold a table of an earlier run.
+    /// The most urgent change of an input since the table was built.
+    pending: Urgency,
+    /// The end of the intervals of all earlier rebuilds.
+    intervals_end: Time,
+    /// The next table is sent even if it is unchanged. The proxy may hold a table of an earlier run,
+    /// or a task may wait for the next generation.
     stale: bool,
 }
 
@@ -52,15 +110,27 @@ impl Routes {
     /// `stale` is true if the proxy may still have a table of an earlier run; `records` are that
     /// run's mesh records.
     pub(super) fn new(stale: bool, records: MeshRecords) -> Self {
-        Self { stale, records, ..Self::default() }
+        let pending = if stale { Urgency::Immediate } else { Urgency::None };
+        Self { stale, pending, records, ..Self::default() }
     }
 
     pub(super) const fn records(&self) -> &MeshRecords {
         &self.records
     }
 
-    pub(super) const fn generation(&self) -> u64 {
-        self.generation
+    /// The first generation that includes the inputs of the last [`Self::update`].
+    pub(super) fn generation(&self) -> u64 {
+        self.generation + u64::from(self.stale)
+    }
+
+    /// When a delayed rebuild is due.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        (self.pending != Urgency::None).then(|| self.intervals_end - REBUILD_BURST)
+    }
+
+    /// Whether the pending changes need a rebuild now.
+    pub(super) fn is_due(&self, now: Time) -> bool {
+        self.pending == Urgency::Immediate || self.deadline().is_some_and(|at| at <= now)
     }
 
     pub(super) const fn applied(&self) -> u64 {
@@ -75,9 +145,9 @@ impl Routes {
     /// that was built from the current records.
     pub(super) fn applied_ingress_ports(&self) -> Vec<ListenKey> {
         let mut keys = Vec::new();
-        for record in self.records.iter().filter(|_| !self.dirty && self.applied == self.generation)
-        {
-            if let mesh::MeshRecord::Service { ports, .. } = record {
+        let is_current = self.pending == Urgency::None && self.applied == self.generation;
+        for record in self.records.iter().filter(|_| is_current) {
+            if let MeshRecord::Service { ports, .. } = record {
                 keys.extend(ports.iter().map(|port| ListenKey { ip: None, ..port.key }));
             }
         }
@@ -90,20 +160,32 @@ impl Routes {
     }
 
     /// Applies a mesh update from the leader.
-    pub(super) fn apply_mesh_update(&mut self, update: Update) {
+    pub(super) fn apply_mesh_update(&mut self, update: Update, local_node: NodeId) {
+        let keys = update.put.iter().map(MeshRecord::key).chain(update.removed.iter().copied());
+        for record in keys.filter_map(|key| self.records.get(key)).chain(&update.put) {
+            self.pending = self.pending.max(Urgency::of_record(record, local_node));
+        }
+        if update.complete {
+            self.pending = Urgency::Immediate;
+        } else if !update.left_networks.is_empty() {
+            self.pending = self.pending.max(Urgency::RateLimited);
+        }
         self.records.apply(update);
-        self.dirty = true;
     }
 
     /// Sets the addresses of the host's interfaces.
     pub(super) fn set_interfaces(&mut self, interfaces: InterfaceAddresses) {
-        self.dirty |= interfaces != self.interfaces;
+        if interfaces != self.interfaces {
+            self.pending = Urgency::Immediate;
+        }
         self.interfaces = interfaces;
     }
 
     /// Sets whether the worker has a session, which only the route of a floating IP depends on.
     pub(super) fn set_connected(&mut self, connected: bool) {
-        self.dirty |= connected != self.connected && self.records.floating_ip().is_some();
+        if connected != self.connected && self.records.floating_ip().is_some() {
+            self.pending = Urgency::Immediate;
+        }
         self.connected = connected;
     }
 
@@ -144,9 +226,10 @@ impl Routes {
         host_mode.find(|port| port.keys(&self.interfaces).next().is_none())
     }
 
-    /// Rebuilds the table if its inputs changed, and sends it if it differs.
+    /// Rebuilds the table if that is due, and sends it if it differs.
     pub(super) fn update(
         &mut self,
+        now: Time,
         config: &Config,
         tasks: &BTreeMap<TaskId, TaskMachine>,
         networks: &BTreeMap<NetworkId, Arc<Network>>,
@@ -163,10 +246,12 @@ impl Routes {
                 local_task(state, advertised.unwrap_or(state.task.id), networks, config)
             })
             .collect();
-        let stale = std::mem::take(&mut self.stale);
-        if !std::mem::take(&mut self.dirty) && !stale && locals == self.locals {
+        self.pending = self.pending.max(Urgency::of_local_tasks(&self.locals, &locals));
+        if !self.is_due(now) {
+            self.stale = self.pending != Urgency::None;
             return;
         }
+        self.pending = Urgency::None;
         let floating_ip = self.records.floating_ip();
         let floating_ip =
             floating_ip.and_then(|it| it.route(config.node, self.connected, &self.interfaces));
@@ -178,7 +263,11 @@ impl Routes {
                 first_error.or(table.insert_overlay(OverlayRoute::FloatingIp(route)).err());
         }
         self.locals = locals;
-        if stale || table != *self.table {
+        let routes = u64::try_from(table.route_count()).unwrap_or(u64::MAX);
+        let interval = Span(REBUILD_INTERVAL_PER_ROUTE.0.saturating_mul(routes));
+        self.intervals_end =
+            self.intervals_end.clamp(now, now + REBUILD_BURST) + interval.min(REBUILD_INTERVAL_MAX);
+        if std::mem::take(&mut self.stale) || table != *self.table {
             self.generation += 1;
             self.table = Arc::new(table);
             let (generation, table) = (self.generation, Arc::clone(&self.table));

@@ -30,6 +30,7 @@ mod fake_host;
 mod files;
 mod networks;
 mod property;
+mod rate_limit;
 mod script_helpers;
 
 use std::fmt::Write as _;

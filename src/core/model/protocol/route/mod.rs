@@ -304,6 +304,12 @@ impl RouteTable {
         self.listeners.len()
     }
 
+    /// The number of listeners and overlay routes.
+    #[must_use]
+    pub fn route_count(&self) -> usize {
+        self.listeners.len() + self.overlay.len()
+    }
+
     /// Whether the table has no listeners and no overlay routes, so that no proxy is needed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
