@@ -27,14 +27,28 @@ pub(super) fn add(
     services: &Services,
     hostnames: &Hostnames,
 ) {
+    // The tasks of a stack that are on the same networks prefer the same names.
+    let mut stacks = BTreeMap::new();
     for local in locals {
         let mut networks: Vec<NetworkId> = local.attached.iter().map(|it| it.0.network).collect();
         // The resolver searches the networks in this order.
         networks.sort_unstable();
-        let preferred = preferred_names(local, services, hostnames);
-        for (_, name) in preferred.0.keys() {
-            let answer = resolve(&preferred, &Hostnames::default(), &networks, name);
-            if answer != resolve(names, hostnames, &networks, name) {
+        let stack = local.task.service_labels.get(LABEL_NAMESPACE).map(String::as_str);
+        let (preferred, differing) = stacks.entry((stack, networks.clone())).or_insert_with(|| {
+            let preferred = stack_names(stack, &networks, services, hostnames);
+            let differs = |name: &&String| {
+                resolve(&[&preferred], &Hostnames::default(), &networks, name)
+                    != resolve(&[&*names], hostnames, &networks, name)
+            };
+            let differing: Vec<String> =
+                preferred.0.keys().map(|it| &it.1).filter(differs).cloned().collect();
+            (preferred, differing)
+        });
+        let own_names = own_names(local, services);
+        for name in own_names.0.keys().map(|it| &it.1).chain(differing.iter()) {
+            let answer =
+                resolve(&[&own_names, &*preferred], &Hostnames::default(), &networks, name);
+            if answer != resolve(&[&*names], hostnames, &networks, name) {
                 for (own, _) in &local.attached {
                     names.add(own.network, &caller_name(own.address, name), &answer);
                 }
@@ -43,30 +57,49 @@ pub(super) fn add(
     }
 }
 
-/// The answer from the first of `networks` that has the name.
+/// The answer from the first of `networks` that has the name. There, the first of `layers` wins.
 fn resolve(
-    names: &DnsNames,
+    layers: &[&DnsNames],
     hostnames: &Hostnames,
     networks: &[NetworkId],
     name: &str,
 ) -> Vec<Ipv4Addr> {
     let on_network = |network: &NetworkId| {
-        let service = names.0.get(&(*network, name.to_owned())).map(Vec::as_slice);
+        let key = (*network, name.to_owned());
+        let service = layers.iter().find_map(|names| names.0.get(&key)).map(Vec::as_slice);
         service.or_else(|| Some(hostnames.get(*network, name)).filter(|it| !it.is_empty()))
     };
     networks.iter().find_map(on_network).unwrap_or_default().to_vec()
 }
 
-/// The names of the task's own stack and service, on its networks.
-fn preferred_names(local: &LocalTask, services: &Services, hostnames: &Hostnames) -> DnsNames {
-    let stack = local.task.service_labels.get(LABEL_NAMESPACE).map(String::as_str);
+/// The names of a stack's services on these networks. Empty if no other name can hide them.
+fn stack_names(
+    stack: Option<&str>,
+    networks: &[NetworkId],
+    services: &Services,
+    hostnames: &Hostnames,
+) -> DnsNames {
+    let services_on = |network: NetworkId| {
+        let [first, last] = [0, u128::MAX].map(|id| (network, ServiceId::new(id)));
+        services.range(first..=last).map(|(_, service)| service)
+    };
+    let is_in_stack = |service: &Service| service.stack_and_key().any(|it| Some(it.0) == stack);
+    let mut names = DnsNames::default();
+    if matches!(networks, [only] if services_on(*only).all(is_in_stack)) {
+        return names;
+    }
+    for network in networks {
+        for service in services_on(*network).filter(|it| is_in_stack(it)) {
+            names.add_service(*network, service, hostnames);
+        }
+    }
+    names
+}
+
+/// The names of the task's own service that resolve to the task.
+fn own_names(local: &LocalTask, services: &Services) -> DnsNames {
     let mut names = DnsNames::default();
     for (own, _) in &local.attached {
-        for ((network, _), service) in services {
-            if *network == own.network && service.stack_and_key().any(|it| Some(it.0) == stack) {
-                names.add_service(*network, service, hostnames);
-            }
-        }
         let is_itself =
             |it: &Backend| it.task == local.advertised_id && local.task.is_from_compose();
         if let Some(service) = services.get(&(own.network, local.task.service))

@@ -15,6 +15,9 @@ const LABEL_BYTES_MAX: usize = 63;
 /// The DNS name for a task's configured hostname. Empty if it has none, or none that is valid.
 #[must_use]
 pub(crate) fn task_hostname(context: &Context<'_>) -> String {
+    if context.task.spec.container.hostname.is_empty() {
+        return String::new();
+    }
     let expanded = template::expand(&context.task.spec.container.hostname, Some(context));
     expanded.ok().and_then(|hostname| dns_name(&hostname)).unwrap_or_default()
 }
