@@ -7,6 +7,7 @@
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -80,7 +81,7 @@ pub enum DataplaneError {
 pub struct Dataplane {
     config: DataplaneConfig,
     connection: Option<ProxyConnection>,
-    desired_routes: RouteTable,
+    desired_routes: Arc<RouteTable>,
     identity: Option<Identity>,
 }
 
@@ -89,7 +90,7 @@ struct ProxyConnection {
     channel: Channel,
     welcome: Welcome,
     /// The table and version that the proxy has applied, if known.
-    acked: Option<(RouteTable, u64)>,
+    acked: Option<(Arc<RouteTable>, u64)>,
     errors: Vec<PortError>,
     /// The node credentials last sent to the proxy.
     identity: Option<Identity>,
@@ -101,7 +102,7 @@ impl Dataplane {
     pub fn connect_or_spawn(config: DataplaneConfig) -> Result<Self, DataplaneError> {
         let deadline = Deadline::after(config.timeout);
         let mut dataplane =
-            Self { config, connection: None, desired_routes: RouteTable::new(), identity: None };
+            Self { config, connection: None, desired_routes: Arc::default(), identity: None };
         dataplane.connection(deadline)?;
         Ok(dataplane)
     }
@@ -113,7 +114,7 @@ impl Dataplane {
     pub fn connect(config: DataplaneConfig) -> Result<Option<Self>, DataplaneError> {
         let deadline = Deadline::after(config.timeout);
         let mut dataplane =
-            Self { config, connection: None, desired_routes: RouteTable::new(), identity: None };
+            Self { config, connection: None, desired_routes: Arc::default(), identity: None };
         match dataplane.handshake(deadline) {
             Ok(connection) => {
                 dataplane.connection = Some(connection);
@@ -130,7 +131,7 @@ impl Dataplane {
     /// # Errors
     /// If the update fails, the next call sends the table again.
     pub fn set_routes(&mut self, table: &RouteTable) -> Result<Applied, DataplaneError> {
-        self.desired_routes.clone_from(table);
+        self.desired_routes = Arc::new(table.clone());
         self.with_retry(|connection, table, deadline| connection.set_routes(table, deadline))
     }
 
@@ -193,13 +194,17 @@ impl Dataplane {
     /// Runs `work`, retrying with a new proxy if the current one has died.
     fn with_retry<T>(
         &mut self,
-        mut work: impl FnMut(&mut ProxyConnection, &RouteTable, Deadline) -> Result<T, DataplaneError>,
+        mut work: impl FnMut(
+            &mut ProxyConnection,
+            &Arc<RouteTable>,
+            Deadline,
+        ) -> Result<T, DataplaneError>,
     ) -> Result<T, DataplaneError> {
         let deadline = Deadline::after(self.config.timeout);
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let (table, identity) = (self.desired_routes.clone(), self.identity.clone());
+            let (table, identity) = (Arc::clone(&self.desired_routes), self.identity.clone());
             let result = self.connection(deadline).and_then(|connection| {
                 connection.send_identity(identity, deadline)?;
                 if connection.acked.is_none() {
@@ -357,7 +362,7 @@ impl ProxyConnection {
 
     fn set_routes(
         &mut self,
-        table: &RouteTable,
+        table: &Arc<RouteTable>,
         deadline: Deadline,
     ) -> Result<Applied, DataplaneError> {
         let (full, base, delta) = match self.acked.take() {
@@ -388,9 +393,9 @@ impl ProxyConnection {
         }
     }
 
-    fn record_applied(&mut self, table: &RouteTable, applied: Applied) -> Applied {
+    fn record_applied(&mut self, table: &Arc<RouteTable>, applied: Applied) -> Applied {
         failpoint::hit(Point::ProxyRoutesSet);
-        self.acked = Some((table.clone(), applied.version));
+        self.acked = Some((Arc::clone(table), applied.version));
         self.errors.clone_from(&applied.errors);
         applied
     }

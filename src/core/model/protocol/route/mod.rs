@@ -319,16 +319,9 @@ impl RouteTable {
     /// The delta from `old` to `self`.
     #[must_use]
     pub fn delta_from(&self, old: &Self) -> RouteDelta {
-        let changed = |l: &&Listener| old.listeners.get(&l.key) != Some(*l);
-        let is_removed = |k: &&ListenKey| !self.listeners.contains_key(*k);
-        let overlay = self.overlay.iter().filter(|(k, route)| old.overlay.get(*k) != Some(*route));
-        let overlay_removed = old.overlay.keys().filter(|k| !self.overlay.contains_key(*k));
-        RouteDelta {
-            set: self.listeners.values().filter(changed).cloned().collect(),
-            remove: old.listeners.keys().filter(is_removed).copied().collect(),
-            overlay_set: overlay.map(|(_, route)| route.clone()).collect(),
-            overlay_remove: overlay_removed.cloned().collect(),
-        }
+        let (set, remove) = difference(&old.listeners, &self.listeners);
+        let (overlay_set, overlay_remove) = difference(&old.overlay, &self.overlay);
+        RouteDelta { set, remove, overlay_set, overlay_remove }
     }
 
     /// Applies a delta from [`Self::delta_from`].
@@ -346,6 +339,24 @@ impl RouteTable {
         delta.set.into_iter().try_for_each(|listener| self.insert(listener))?;
         delta.overlay_set.into_iter().try_for_each(|route| self.insert_overlay(route))
     }
+}
+
+/// The values that are new or changed in `new`, and the keys that it lacks.
+fn difference<K: Ord + Clone, V: PartialEq + Clone>(
+    old: &BTreeMap<K, V>,
+    new: &BTreeMap<K, V>,
+) -> (Vec<V>, Vec<K>) {
+    let (mut old, mut set, mut removed) = (old.iter().peekable(), Vec::new(), Vec::new());
+    for (key, value) in new {
+        while let Some((skipped, _)) = old.next_if(|it| it.0 < key) {
+            removed.push(skipped.clone());
+        }
+        if old.next_if(|it| it.0 == key).is_none_or(|it| it.1 != value) {
+            set.push(value.clone());
+        }
+    }
+    removed.extend(old.map(|it| it.0.clone()));
+    (set, removed)
 }
 
 #[cfg(test)]
