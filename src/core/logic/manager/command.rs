@@ -331,16 +331,22 @@ impl Manager {
                 Mode::ReplicatedJob { total, .. } => total,
                 Mode::Global | Mode::GlobalJob => nodes,
             };
+            if tasks == 0 {
+                return 0;
+            }
             let history_tasks = u64::try_from(history_limit(spec, history)).unwrap_or(u64::MAX);
             tasks.saturating_mul(1 + history_tasks).saturating_mul(spec_bytes(spec))
         };
         let requested = bytes_needed(spec);
         let current = planned.service(id).map_or(0, |service| bytes_needed(&service.spec));
+        if requested <= current {
+            return Ok(());
+        }
         let others = planned.services().filter(|other| other.id != id);
         let total_bytes = others.fold(requested, |total_bytes, other| {
             total_bytes.saturating_add(bytes_needed(&other.spec))
         });
-        if requested > current && total_bytes > STATE_BYTES_MAX {
+        if total_bytes > STATE_BYTES_MAX {
             return Err(CommandError::Busy(format!(
                 "the tasks of all services would use {} MiB of manager memory, but the limit is \
                  {} MiB; use fewer replicas or a smaller spec, or retain fewer \

@@ -77,7 +77,7 @@ impl FileCache {
         out: &mut Vec<Output>,
     ) {
         if !self.contents.is_empty() {
-            let needed = needed_keys(tasks.values());
+            let needed: BTreeSet<Key> = needed_keys(tasks.values()).collect();
             self.contents.retain(|key, _| matches!(key, Key::Registry(_)) || needed.contains(key));
         }
         let empty = Contents::new();
@@ -93,10 +93,11 @@ impl FileCache {
         if self.requesting {
             return Vec::new();
         }
-        let needed = needed_keys(tasks.values().filter(|state| !state.is_terminal())).into_iter();
+        let needed = needed_keys(tasks.values().filter(|state| !state.is_terminal()));
         let missing =
             needed.filter(|key| !self.contents.contains_key(key) && !self.denied.contains(key));
-        let missing: Vec<Key> = missing.take(REQUEST_KEYS_MAX).collect();
+        let missing: BTreeSet<Key> = missing.collect();
+        let missing: Vec<Key> = missing.into_iter().take(REQUEST_KEYS_MAX).collect();
         self.requesting = !missing.is_empty();
         missing
     }
@@ -152,9 +153,9 @@ impl FileCache {
 }
 
 /// The secrets and configs that these tasks, or successors made without a manager, may start with.
-fn needed_keys<'a>(states: impl Iterator<Item = &'a TaskMachine>) -> BTreeSet<Key> {
+fn needed_keys<'a>(states: impl Iterator<Item = &'a TaskMachine>) -> impl Iterator<Item = Key> {
     let live = states.filter(|it| !it.unassigned && it.task.may_start(it.status.state));
-    live.flat_map(|it| it.task.spec.container.files()).map(|file| file.key).collect()
+    live.flat_map(|it| it.task.spec.container.files()).map(|file| file.key)
 }
 
 /// Compares without reading secrets and configs, which never change.
