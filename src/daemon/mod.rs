@@ -156,9 +156,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
         Lifecycle { host: &host, shared: &shared, events: &events, start_api: &mut start }
             .run(identity);
     os::log::never_block();
-    // Event loops avoid `smol::block_on`: it may poll the sockets itself, and the `async-io` thread
-    // would wake up to ten times after each event to check for that.
-    smol::future::block_on(smol::future::or(lifecycle_loop, install::notify::run_watchdog()))?;
+    os::reactor::block_on(smol::future::or(lifecycle_loop, install::notify::run_watchdog()))?;
     install::notify::stopping();
     if let Some(stop) = api {
         stop();

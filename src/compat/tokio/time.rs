@@ -1,8 +1,8 @@
-//! Sleep and intervals, built on async-io's timers.
+//! Sleep and intervals, built on the runtime's timer.
 
 use std::time::Duration;
 
-use async_io::Timer;
+use crate::runtime::sleep_until;
 
 pub use std::time::Instant;
 
@@ -10,7 +10,10 @@ pub use std::time::Instant;
 const LATE: Duration = Duration::from_millis(5);
 
 pub async fn sleep(span: Duration) {
-    Timer::after(span).await;
+    match Instant::now().checked_add(span) {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Ticks immediately, then once every `period`.
@@ -33,7 +36,7 @@ impl Interval {
     pub async fn tick(&mut self) -> Instant {
         let due = self.next;
         if Instant::now() < due {
-            Timer::at(due).await;
+            sleep_until(due).await;
         }
         let now = Instant::now();
         let late = now.saturating_duration_since(due) > LATE;

@@ -11,9 +11,9 @@ use crate::daemon::event::Event;
 use crate::daemon::executor::ExecutorEvent;
 use crate::daemon::executor::actions::to_exit;
 use crate::daemon::host::Host;
-use crate::host::os::alarm::Alarm;
 use crate::host::os::clock::Clock;
 use crate::host::os::clock_steps::ClockSteps;
+use crate::host::os::reactor;
 use crate::host::runtime::ExitEvent;
 
 /// The sources of events. Their senders live as long as the daemon.
@@ -22,19 +22,12 @@ pub(crate) struct Waiter<'a> {
     events: &'a Receiver<Event>,
     exits: Receiver<ExitEvent>,
     clock: Clock,
-    alarm: Alarm,
     clock_steps: Option<ClockSteps>,
 }
 
 impl<'a> Waiter<'a> {
     pub(crate) fn new(host: &Host, events: &'a Receiver<Event>) -> Self {
-        Self {
-            events,
-            exits: host.runtime.events(),
-            clock: host.clock,
-            alarm: Alarm::default(),
-            clock_steps: None,
-        }
+        Self { events, exits: host.runtime.events(), clock: host.clock, clock_steps: None }
     }
 
     /// Sets whether a step of the wall clock ends a wait.
@@ -50,7 +43,7 @@ impl<'a> Waiter<'a> {
 
     /// Returns the first event, or `None` at the deadline.
     pub(crate) async fn next(
-        &mut self,
+        &self,
         deadline: Option<Time>,
         gossip_changes: Option<Receiver<()>>,
     ) -> Option<Event> {
@@ -70,7 +63,7 @@ impl<'a> Waiter<'a> {
         };
         let timer = async {
             let Some(deadline) = deadline else { return pending().await };
-            self.alarm.wait_until(self.clock.instant(deadline)).await;
+            reactor::sleep_until(self.clock.instant(deadline)).await;
             None
         };
         let clock_step = async {

@@ -42,7 +42,7 @@ impl LockedNode<'_> {
     /// Runs the worker until the manager is unlocked, the daemon stops or the node leaves.
     pub(super) async fn run(self, mut worker: LocalWorker, events: &Receiver<Event>) -> Outcome {
         log::warn!("the keys of this manager are locked: unlock it with `skep unlock`");
-        let mut waiter = Waiter::new(self.host, events);
+        let waiter = Waiter::new(self.host, events);
         let exit = loop {
             let now = self.host.clock.now();
             let LocalWorker { queue, executor } = &mut worker;

@@ -7,6 +7,7 @@ use async_channel::{Receiver, Sender};
 use smol::LocalExecutor;
 
 use super::{Shared, host_changes, images, renewal, server, session};
+use crate::host::os::reactor;
 use crate::host::peers::Listener;
 
 /// Capacity of the job queue, which exceeds the event loop's limit on pending commands. Overflow is
@@ -74,9 +75,17 @@ pub(super) fn run(
     tasks.spawn(host_changes::watch(Arc::clone(shared)));
     tasks.spawn(host_changes::watch_volumes(Arc::clone(shared)));
     tasks.spawn(images::standby::maintain(Arc::clone(shared)));
-    smol::future::block_on(executor.run(async {
+    let start_jobs = async {
         while let Ok(job) = jobs.recv().await {
             job(Arc::clone(shared), &tasks);
         }
-    }));
+    };
+    // `executor.run` would yield only after 200 tasks, so a transfer could delay heartbeats.
+    let run_tasks = async {
+        loop {
+            executor.tick().await;
+            smol::future::yield_now().await;
+        }
+    };
+    reactor::block_on(smol::future::or(start_jobs, run_tasks));
 }

@@ -29,6 +29,7 @@ use crate::base::collections::BTreeMap;
 use crate::base::time::Time;
 use crate::host::net::address;
 use crate::host::os::clock::Clock;
+use crate::host::os::reactor::Socket;
 
 mod beacon;
 mod compact;
@@ -156,7 +157,7 @@ impl Gossip {
         }
         let listen = |source| StartError::Listen { address: config.listen, source };
         let socket = address::bind_socket(config.listen, SockType::Datagram).map_err(listen)?;
-        let socket = Async::new(UdpSocket::from(socket)).map_err(listen)?;
+        let socket = Socket::new(Async::new(UdpSocket::from(socket)).map_err(listen)?);
         let (shared, wakeups, changes) = SharedState::new(config, keys);
         let shared = Arc::new(shared);
         let thread = supervisor::spawn(Arc::clone(&shared), socket, wakeups);

@@ -9,7 +9,6 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_io::Async;
 use chitchat::{Chitchat, ChitchatId};
 use tokio::net::{Boxed, Datagram};
 
@@ -21,6 +20,7 @@ use super::shared::SharedState;
 use super::{MESSAGE_BYTES_MAX, beacon, wire};
 use crate::base::collections::BTreeMap;
 use crate::base::sync::Mutex;
+use crate::host::os::reactor::Socket;
 
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(10);
@@ -31,7 +31,7 @@ const PEER_DIGESTS_MAX: usize = 512;
 
 /// The transport for one generation of gossip.
 pub(super) struct GossipTransport {
-    socket: Arc<Async<UdpSocket>>,
+    socket: Arc<Socket<UdpSocket>>,
     pub(super) link: Mutex<SessionLayer>,
     local_id: ChitchatId,
     /// chitchat's state, set once it is running.
@@ -43,7 +43,7 @@ pub(super) struct GossipTransport {
 
 impl GossipTransport {
     pub(super) fn new(
-        socket: Arc<Async<UdpSocket>>,
+        socket: Arc<Socket<UdpSocket>>,
         link: SessionLayer,
         local_id: ChitchatId,
         shared: Arc<SharedState>,
@@ -166,7 +166,8 @@ impl Datagram for GossipTransport {
                 if count.is_multiple_of(YIELD_AFTER_DATAGRAMS) {
                     smol::future::yield_now().await;
                 }
-                let Ok((len, from)) = self.socket.recv_from(&mut datagram).await else {
+                let received = self.socket.read_with(|socket| socket.recv_from(&mut datagram));
+                let Ok((len, from)) = received.await else {
                     // A delayed error for an earlier send (host unreachable), or out of memory.
                     tokio::time::sleep(ERROR_DELAY).await;
                     continue;

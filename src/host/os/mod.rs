@@ -1,6 +1,5 @@
 //! Thin wrappers around kernel facilities: clocks, processes, sockets, mounts and cgroups.
 
-pub mod alarm;
 pub mod cgroup_home;
 pub mod child;
 pub mod clock;
@@ -14,6 +13,7 @@ pub mod log;
 pub mod mount_table;
 pub(crate) mod poll;
 pub mod process;
+pub(crate) mod reactor;
 pub mod seqpacket;
 pub(crate) mod time_zone;
 pub mod tree;

@@ -7,7 +7,6 @@ use std::io;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use async_io::{Async, Timer};
 use futures_rustls::TlsStream;
 use rustls::HandshakeKind;
 use smol::future::or;
@@ -16,7 +15,7 @@ use smol::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use super::{IO_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::host::os::alarm::Alarm;
+use crate::host::os::reactor::{Socket, sleep};
 use crate::host::pki::Trust;
 use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::encoding::wire;
@@ -24,7 +23,7 @@ use crate::model::encoding::wire::{HEADER_BYTES, Kind, WireError};
 use crate::model::protocol::peer::{Call, Exchange, Message, Refusal, Side, limit};
 
 /// TLS over an async TCP socket.
-pub(super) type Stream = TlsStream<Async<TcpStream>>;
+pub(super) type Stream = TlsStream<Socket<TcpStream>>;
 
 /// Read size.
 const CHUNK_BYTES: usize = 8 << 10;
@@ -87,8 +86,6 @@ pub struct Receiver {
     /// build that is optimised for size fills a `Vec` byte by byte.
     buffer: Vec<u8>,
     filled: usize,
-    /// Read timeout.
-    alarm: Alarm,
     /// Steps since the last yield.
     steps: usize,
     phase: Phase,
@@ -169,7 +166,6 @@ impl Connection {
                 half: read,
                 buffer: Vec::new(),
                 filled: 0,
-                alarm: Alarm::default(),
                 steps: 0,
                 phase,
                 authorization,
@@ -362,8 +358,8 @@ impl Receiver {
         let read = async { Some(self.half.read(&mut self.buffer[self.filled..end]).await) };
         let tail = TIMEOUT_TAIL_MAX.min(limit / 4);
         let timeout = async {
-            self.alarm.wait_for(limit - tail).await;
-            Timer::after(tail).await;
+            sleep(limit - tail).await;
+            sleep(tail).await;
             None
         };
         match or(read, timeout).await {

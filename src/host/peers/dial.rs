@@ -19,6 +19,7 @@ use super::relay::RelayError;
 use super::tls::ANY_NAME;
 use super::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT, IO_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
+use crate::host::os::reactor::Socket;
 use crate::host::os::wan;
 use crate::host::pki::PkiError;
 use crate::model::node::Role;
@@ -135,7 +136,7 @@ impl Endpoint {
     /// Runs the TLS and `Hello` handshakes on a socket that is connected to `address`.
     pub(super) async fn call_on(
         &self,
-        socket: Async<TcpStream>,
+        socket: Socket<TcpStream>,
         address: SocketAddr,
         expected: ExpectedPeer,
         call: Call,
@@ -214,7 +215,7 @@ fn check_peer(
     }
 }
 
-pub(super) type ClientStream = futures_rustls::client::TlsStream<Async<TcpStream>>;
+pub(super) type ClientStream = futures_rustls::client::TlsStream<Socket<TcpStream>>;
 
 /// Connects and completes the TLS handshake.
 pub(super) async fn connect_tls(
@@ -226,19 +227,19 @@ pub(super) async fn connect_tls(
     start_tls(socket, address, config, name).await
 }
 
-pub(super) async fn connect_tcp(address: SocketAddr) -> Result<Async<TcpStream>, DialError> {
+pub(super) async fn connect_tcp(address: SocketAddr) -> Result<Socket<TcpStream>, DialError> {
     let connected = with_timeout(DIAL_TIMEOUT, Async::<TcpStream>::connect(address)).await;
     // The kernel reports an absent host as unreachable at about the same time as the timeout.
     let is_unreachable = |err: &io::Error| err.kind() == io::ErrorKind::HostUnreachable;
     let connected = connected.filter(|it| !it.as_ref().is_err_and(is_unreachable));
     let socket = connected.ok_or(DialError::ConnectTimeout { address })?;
     let socket = socket.and_then(|socket| set_socket_options(socket.get_ref()).map(|()| socket));
-    socket.map_err(|source| DialError::Connect { address, source })
+    socket.map(Socket::new).map_err(|source| DialError::Connect { address, source })
 }
 
 /// Completes the TLS handshake on a socket that is connected to `address`.
 pub(super) async fn start_tls(
-    socket: Async<TcpStream>,
+    socket: Socket<TcpStream>,
     address: SocketAddr,
     config: Arc<ClientConfig>,
     name: String,

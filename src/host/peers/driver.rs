@@ -13,17 +13,17 @@
 //! fewest packets. A ping carries its send time in milliseconds since the call started. The pong
 //! echoes it, and leases are measured from that time.
 
+use std::future::pending;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use async_io::Timer;
 use smol::future::or;
-use smol::stream::StreamExt;
 
 use super::connection::{Connection, ConnectionError, Sender};
 use super::outbox::OutboxReceiver;
 use super::{IO_TIMEOUT, with_timeout};
 use crate::host::os::clock::Clock;
+use crate::host::os::reactor::sleep_until;
 use crate::model::protocol::peer::{Exchange, Message, Side};
 
 /// Interval at which a node pings the leader. Three missed pings are evidence that the node is
@@ -121,7 +121,8 @@ async fn send_loop(
     // Use the same clock as leases. It keeps running during suspend.
     let clock = Clock::new();
     let started_at = clock.mono();
-    let mut timer = ping_interval.map_or_else(Timer::never, Timer::interval);
+    let after_interval = || ping_interval.map(|interval| Instant::now() + interval);
+    let mut next_ping = after_interval();
     loop {
         let pong = async {
             match pending_pongs.recv().await {
@@ -130,7 +131,8 @@ async fn send_loop(
             }
         };
         let due = async {
-            timer.next().await;
+            let Some(next_ping) = next_ping else { return pending().await };
+            sleep_until(next_ping).await;
             Outgoing::Ping
         };
         let frame = async { drain.take().await.map_or(Outgoing::Close, Outgoing::Frame) };
@@ -138,6 +140,7 @@ async fn send_loop(
         match or(or(pong, due), frame).await {
             Outgoing::Pong(timestamp) => sender.queue(&Message::Pong(timestamp))?,
             Outgoing::Ping => {
+                next_ping = after_interval();
                 let elapsed = clock.mono().since(started_at).as_std();
                 let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
                 sender.queue(&Message::Ping(millis))?;
@@ -148,8 +151,8 @@ async fn send_loop(
                     let Some(frame) = drain.try_take() else { break };
                     sender.queue_frame(&frame);
                 }
-                if let Some(ping_interval) = ping_interval.filter(|_| !expects_pongs) {
-                    timer.set_interval(ping_interval);
+                if !expects_pongs {
+                    next_ping = after_interval();
                 }
             }
             Outgoing::Close => return Ok(()),

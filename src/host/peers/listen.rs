@@ -14,6 +14,7 @@ use super::limits::{ConnectionLimits, ConnectionPermit};
 use super::{HANDSHAKE_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
 use crate::host::net::address;
+use crate::host::os::reactor::Socket;
 use crate::host::pki::PkiError;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side, Welcome};
@@ -158,7 +159,7 @@ impl Incoming {
         let Self { socket, address, endpoint, permit } = self;
         let config = endpoint.current().server.clone();
         // The handshake future is large. Box it to keep the enclosing futures small.
-        let accepting = Box::pin(TlsAcceptor::from(config).accept(socket));
+        let accepting = Box::pin(TlsAcceptor::from(config).accept(Socket::new(socket)));
         let stream = with_timeout(HANDSHAKE_TIMEOUT, accepting).await;
         let stream = stream.ok_or(HandshakeError::Timeout)?.map_err(HandshakeError::Tls)?;
         let chain = stream.get_ref().1.peer_certificates();

@@ -5,12 +5,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_io::Async;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::dial::{ClientStream, connect_tcp, server_name, start_tls};
 use super::{DialError, Endpoint, ExpectedPeer, HANDSHAKE_TIMEOUT, OutgoingCall, with_timeout};
 use crate::base::id::NodeId;
+use crate::host::os::reactor::Socket;
 use crate::model::protocol::peer::Call;
 use crate::model::protocol::relay::{
     FRAME_BYTES, Frame, REQUEST_PREFIX, RelayRefusal, Service, TARGET_TIMEOUT_US,
@@ -84,7 +84,7 @@ impl Endpoint {
         relay: SocketAddr,
         relay_node: NodeId,
         node: NodeId,
-    ) -> Result<Async<TcpStream>, RelayError> {
+    ) -> Result<Socket<TcpStream>, RelayError> {
         let mut socket = connect_tcp(relay).await.map_err(RelayError::from_first_hop)?;
         socket.write_all(&[REQUEST_PREFIX]).await.map_err(RelayError::Closed)?;
         // The proxy cannot resume the daemon's TLS sessions, so cache them under another name.

@@ -7,7 +7,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use async_channel::Receiver;
-use async_io::Async;
 use chitchat::transport::UdpTransport;
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
@@ -26,6 +25,7 @@ use super::{Member, generation};
 use crate::base::collections::BTreeMap;
 use crate::base::time::{Span, Time};
 use crate::host::os::entropy;
+use crate::host::os::reactor::{self, Socket};
 
 /// Round interval. Each round contacts up to three live peers and one dead one.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -52,11 +52,14 @@ const RESTART_MAX: Duration = Duration::from_secs(30);
 /// Starts the thread.
 pub(super) fn spawn(
     shared: Arc<SharedState>,
-    socket: Async<UdpSocket>,
+    socket: Socket<UdpSocket>,
     wakeups: Receiver<()>,
 ) -> io::Result<JoinHandle<()>> {
     let salt = salt()?;
-    let work = move || Runtime::new().block_on(run(shared, Arc::new(socket), wakeups, salt));
+    let work = move || {
+        let runtime = Runtime::with_timer(|deadline| Box::pin(reactor::sleep_until(deadline)));
+        reactor::block_on(runtime.run(run(shared, Arc::new(socket), wakeups, salt)));
+    };
     thread::Builder::new().name("gossip".to_owned()).spawn(work)
 }
 
@@ -67,7 +70,7 @@ fn salt() -> io::Result<Salt> {
 /// Keeps chitchat running until the owner stops it.
 async fn run(
     shared: Arc<SharedState>,
-    socket: Arc<Async<UdpSocket>>,
+    socket: Arc<Socket<UdpSocket>>,
     wakeups: Receiver<()>,
     mut salt: Salt,
 ) {
@@ -155,7 +158,7 @@ enum WakeReason {
 impl ChitchatRun {
     async fn start(
         shared: &Arc<SharedState>,
-        socket: &Arc<Async<UdpSocket>>,
+        socket: &Arc<Socket<UdpSocket>>,
         salt: Salt,
         generation: u64,
     ) -> Result<Self, String> {

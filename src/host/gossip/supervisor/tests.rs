@@ -1,5 +1,7 @@
 //! Tests the supervisor's handling of stalls and of an unexpected chitchat exit.
 
+use async_io::Async;
+
 use super::*;
 use crate::host::gossip::{Config, Key, Keys};
 use crate::host::os::clock::Clock;
@@ -23,7 +25,7 @@ fn shared(dir: &std::path::Path) -> (Arc<SharedState>, Receiver<()>) {
 fn exit_is_reported_and_restart_uses_a_new_generation() {
     let dir = std::env::temp_dir().join(format!("skep-gossip-run-{}", std::process::id()));
     let (shared, wakeups) = shared(&dir);
-    let socket = Arc::new(Async::<UdpSocket>::bind(([127, 0, 0, 1], 0)).unwrap());
+    let socket = Arc::new(Socket::new(Async::<UdpSocket>::bind(([127, 0, 0, 1], 0)).unwrap()));
     let start = |generation| ChitchatRun::start(&shared, &socket, Salt([1; 12]), generation);
     Runtime::new().block_on(async {
         let running = start(3).await.unwrap();
