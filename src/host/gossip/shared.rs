@@ -255,10 +255,8 @@ impl SharedState {
         let observed = self.observed.lock();
         let mut members = Arc::clone(&observed.members);
         let newer_heartbeat = |member: &Member| {
-            let heartbeat = observed.heartbeats.iter().find(|(id, _)| {
-                *id.node_id == *member.node && id.generation_id == member.generation
-            });
-            heartbeat.map(|(_, at)| *at).filter(|at| Some(*at) > member.last_seen)
+            let id = ChitchatId::new(member.node.as_str(), member.generation, member.address);
+            observed.heartbeats.get(&id).copied().filter(|at| Some(*at) > member.last_seen)
         };
         if members.iter().any(|member| newer_heartbeat(member).is_some()) {
             for member in Arc::make_mut(&mut members) {
