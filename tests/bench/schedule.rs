@@ -217,7 +217,10 @@ fn idle_heartbeat() {
         let mut out = Vec::new();
         manager.step(
             now,
-            Input::WorkerResponded { node: NodeId::new(u128::from(number) % NODES + 1) },
+            Input::WorkerResponded {
+                node: NodeId::new(u128::from(number) % NODES + 1),
+                at: now.mono,
+            },
             &mut out,
         );
         assert!(out.is_empty(), "{out:?}");

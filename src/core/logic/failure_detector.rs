@@ -69,10 +69,11 @@ impl Liveness {
         }
     }
 
-    /// Records a session message.
-    pub(crate) const fn record_message(&mut self, now: Time) {
-        (self.last_message, self.last_probe_response, self.close_reason) =
-            (now, now, CloseReason::Silent);
+    /// Records a session message received at `at`, which may precede the ones already recorded.
+    pub(crate) fn record_message(&mut self, at: Time) {
+        self.last_message = self.last_message.max(at);
+        self.last_probe_response = self.last_probe_response.max(at);
+        self.close_reason = CloseReason::Silent;
     }
 
     /// Time of the last sign of life from any source.
@@ -184,10 +185,10 @@ impl FailureDetector {
         }
     }
 
-    /// Records a session message.
-    pub fn record_message(&mut self, now: Time, node: NodeId) {
+    /// Records a session message received at `at`.
+    pub fn record_message(&mut self, at: Time, node: NodeId) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
-            tracked.liveness.record_message(now);
+            tracked.liveness.record_message(at);
         }
     }
 
@@ -329,6 +330,16 @@ mod tests {
             }
             assert_eq!(now, at(down_ms) + Span(1));
         }
+    }
+
+    #[test]
+    fn a_ping_that_was_held_back_does_not_hide_a_later_message() {
+        let mut liveness = Liveness::new(at(0), at(0));
+        liveness.record_message(at(700));
+        liveness.record_message(at(400));
+        assert_eq!(liveness.node_state(at(1_900), true), NodeState::Ready);
+        assert_eq!(liveness.node_state(at(1_900), false), NodeState::Unknown);
+        assert_eq!(liveness.node_state(at(1_901), true), NodeState::Down);
     }
 
     #[test]

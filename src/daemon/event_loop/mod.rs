@@ -197,6 +197,7 @@ impl EventLoop {
     }
 
     fn handle(&mut self, event: Event) {
+        self.handle_pings();
         match event {
             Event::Request(request) => self.handle_request(*request),
             Event::Executor(event) => {
@@ -228,6 +229,7 @@ impl EventLoop {
     /// Runs the timers and the node's queued work, then submits the log writes as one batch.
     fn advance(&mut self) {
         let now = self.host.clock.mono();
+        self.handle_pings();
         self.step(Input::Tick);
         self.executor.run_timers(now, self.node.worker());
         let usage = self.discovery.sample_memory(now).filter(|_| self.node.is_leader());

@@ -20,6 +20,12 @@ impl EventLoop {
         self.connection.drop_unaccepted();
     }
 
+    pub(super) fn handle_pings(&mut self) {
+        for (id, at) in self.rpc.take_pings() {
+            self.step(Input::Dispatcher(dispatcher::io::Input::Heartbeat(id, at)));
+        }
+    }
+
     fn decode(&mut self, event: RpcEvent) -> Option<Input> {
         use manager::io::Input::{NodeReturned, Peer, Reachable};
         let leader = || leading(&self.node, &self.rpc);

@@ -113,7 +113,10 @@ pub(crate) enum RpcEvent {
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
     Opened(Box<IncomingSession>),
-    Heartbeat { _permit: QueuePermit },
+    /// Only wakes the event loop, which has not taken the session's pings for a whole interval.
+    PingsPending {
+        _permit: QueuePermit,
+    },
     Report(QueuedReport),
     Description(Vec<u8>),
     Closed(CloseReason),

@@ -47,6 +47,7 @@ pub(crate) use self::event::{
 pub use self::thread::RpcClient;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::sync::Mutex;
+use crate::base::time::Time;
 use crate::daemon::images::Fetcher;
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::stale_images::StaleImages;
@@ -55,6 +56,7 @@ use crate::host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox
 use crate::host::pki::{Credentials, PkiError, Root};
 use crate::host::runtime::Runtime;
 use crate::host::secrets::vault::Vault;
+use crate::logic::dispatcher::io::SessionId;
 use crate::logic::manager::{Manager, wire};
 use crate::logic::raft::{codec, io as raft};
 use crate::model::encoding::schema::BASE_LEVEL;
@@ -92,6 +94,8 @@ struct Shared {
     awaited_states: calls::local_state::AwaitedStates,
     images: images::ImageState,
     api_socket: PathBuf,
+    /// Each node's last ping since [`Rpc::take_pings`].
+    pings: Mutex<BTreeMap<NodeId, (SessionId, Time)>>,
     /// Total size of the reports queued for the event loop.
     reports: Arc<AtomicUsize>,
     /// Number of log streams being served.
@@ -187,6 +191,7 @@ impl Rpc {
             stale_images,
             images: images::ImageState::new(fetcher),
             api_socket,
+            pings: Mutex::default(),
             reports: Arc::default(),
             logs_served: AtomicUsize::new(0),
             execs_served: AtomicUsize::new(0),
@@ -207,6 +212,13 @@ impl Rpc {
     /// A client with which other threads call nodes directly.
     pub(crate) fn client(&self) -> RpcClient {
         self.client.clone()
+    }
+
+    /// The sessions that have pinged since the last call, and when. A ping is no event, because an
+    /// iteration of the leader's event loop visits every node, and one for each ping would cost
+    /// quadratic time. The loop must call this before it handles an event or runs its timers.
+    pub(crate) fn take_pings(&self) -> impl Iterator<Item = (SessionId, Time)> + use<> {
+        std::mem::take(&mut *self.shared.pings.lock()).into_values()
     }
 
     /// Updates the addresses and worker roles of the cluster's nodes, which only a manager knows.

@@ -206,9 +206,14 @@ async fn session(
         (Vec::new(), CloseReason::Silent, QueuePermit::default());
     let result = call.connection.drive(&outbox_rx, |message| {
         let event = match message {
-            // A queued message already proves liveness.
-            Message::Ping(_) if permit.queued() > 0 => return,
-            Message::Ping(_) => NodeEvent::Heartbeat { _permit: permit.clone() },
+            Message::Ping(_) => {
+                let untaken = shared.pings.lock().insert(node, (id, shared.clock.mono()));
+                // A queued message already wakes the event loop.
+                if untaken.is_none() || permit.queued() > 0 {
+                    return;
+                }
+                NodeEvent::PingsPending { _permit: permit.clone() }
+            }
             Message::Part(bytes) if parts.len() + bytes.len() <= REPORT_BYTES_MAX => {
                 return parts.extend_from_slice(&bytes);
             }

@@ -26,7 +26,7 @@ impl LeaderSessions {
     pub(crate) fn decode(&mut self, id: SessionId, event: NodeEvent) -> Option<Input> {
         let decoded = match event {
             NodeEvent::Opened(session) => return self.request_session(id, *session),
-            NodeEvent::Heartbeat { .. } => Ok(Input::Heartbeat(id)),
+            NodeEvent::PingsPending { .. } => return None,
             NodeEvent::Report(report) => {
                 wire::decode_report(&report.bytes).map(|report| Input::Report(id, report))
             }

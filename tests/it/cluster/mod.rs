@@ -29,6 +29,7 @@ mod exec;
 mod failover;
 mod floating_ip;
 mod hostnames;
+mod idle;
 mod image_gc;
 mod image_transfer;
 mod isolated_worker;

@@ -86,7 +86,7 @@ impl World {
             Message::Ping(sent) => {
                 let ack = Message::Leader(LeaderMessage::HeartbeatAck(sent));
                 self.send_on(id.number, Side::Leader, ack);
-                dio::Input::Heartbeat(id)
+                dio::Input::Heartbeat(id, self.machines[leader].clock.now(self.now).mono)
             }
             Message::Close(reason) => dio::Input::Closed(id, reason),
             Message::Assignments(_) | Message::Leader(_) | Message::Refused => unreachable!(),

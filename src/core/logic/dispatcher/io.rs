@@ -60,7 +60,8 @@ pub struct SessionRequest {
 pub enum Input {
     /// Answered with [`Output::Accept`] or [`Output::Refuse`].
     Open(Box<SessionRequest>),
-    Heartbeat(SessionId),
+    /// A ping arrived at this time. The caller may hold pings back until it next steps the node.
+    Heartbeat(SessionId, Time),
     Report(SessionId, Report),
     /// The node's description changed.
     Describe(SessionId, Box<NodeDescription>),

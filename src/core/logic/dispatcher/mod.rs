@@ -101,9 +101,9 @@ impl Dispatcher {
                 Ok(()) => self.open(now, *request, cx, out),
                 Err(reason) => out.push(Output::Refuse(request.id, Refusal::Other(reason))),
             },
-            Input::Heartbeat(id) => {
-                if self.touch(now, id).is_some() {
-                    out.push(Output::Manager(ManagerInput::WorkerResponded { node: id.node }));
+            Input::Heartbeat(id, at) => {
+                if self.touch(at, id).is_some() {
+                    out.push(Output::Manager(ManagerInput::WorkerResponded { node: id.node, at }));
                     self.reconcile_session(now, id.node, cx, out);
                 }
             }
@@ -257,9 +257,9 @@ impl Dispatcher {
     }
 
     /// Records activity in a session and returns it, unless it has been replaced or closed.
-    fn touch(&mut self, now: Time, id: SessionId) -> Option<&mut Session> {
+    fn touch(&mut self, at: Time, id: SessionId) -> Option<&mut Session> {
         let session = self.sessions.get_mut(&id.node).filter(|session| session.id == id)?;
-        self.detector.record_message(now, id.node);
+        self.detector.record_message(at, id.node);
         Some(session)
     }
 
@@ -333,7 +333,7 @@ impl Dispatcher {
                 at: now,
                 single_manager: alone,
             }));
-            out.push(Output::Manager(ManagerInput::WorkerResponded { node: self.local }));
+            out.push(Output::Manager(ManagerInput::WorkerResponded { node: self.local, at: now }));
         }
     }
 

@@ -15,6 +15,7 @@ pub use super::recover::Config;
 use crate::base::id::{
     ConfigId, Id, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
+use crate::base::time::Time;
 use crate::logic::mesh;
 use crate::logic::raft::io as raft;
 use crate::logic::raft::io::{Snapshot, Ticket, Write};
@@ -83,9 +84,9 @@ pub enum Input {
     DescriptionChanged { node: NodeId, description: NodeDescription },
     /// A worker's session ended.
     WorkerLeft { node: NodeId },
-    /// A worker responded in its session. Only extends the time for which its tasks with
+    /// A worker responded in its session at `at`. Only extends the time for which its tasks with
     /// [`OnDisconnect::Stop`](crate::model::service::OnDisconnect) are assumed to be running.
-    WorkerResponded { node: NodeId },
+    WorkerResponded { node: NodeId, at: Time },
     /// A node's memory usage. Among otherwise equal nodes, the scheduler picks the lowest.
     Load {
         node: NodeId,

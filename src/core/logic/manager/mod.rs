@@ -270,9 +270,10 @@ impl Manager {
                 self.leader.levels.remove(&node);
                 self.leader.deferred_descriptions.remove(&node);
             }
-            Input::WorkerResponded { node } => {
+            Input::WorkerResponded { node, at } => {
                 if self.leadership != Leadership::Follower {
-                    self.leader.last_contact.insert(node, now.mono);
+                    let last_contact = self.leader.last_contact.entry(node).or_insert(at);
+                    *last_contact = at.max(*last_contact);
                 }
             }
             Input::Load { node, tenths } => self.leader.nodes.set_memory(node, tenths),
