@@ -1,18 +1,27 @@
 #!/usr/bin/env bash
 # What a node costs: PSS and threads of daemon, proxy and shims with 0, 10 and 50 containers, size of the binary,
 # how soon a daemon is back that finds 50 containers; idle CPU, system calls, bytes and fsyncs of an idle minute, also
-# of a worker that runs nothing; the shim after 1 KB and after 1 GB of log. Fails where a budget is passed.
-#   usage: sudo tests/bench/footprint.sh [IDLE_SECONDS]   (default 60; SKEP=path skips the release build)
+# of a worker that runs nothing; the shim after 1 KB and after 1 GB of log. Fails if a result misses its budget
+# by more than its noise. The memory budget is for the musl build, so the script runs cross/build.sh, which replaces dist/.
+#   usage: sudo tests/bench/footprint.sh [IDLE_SECONDS]   (default 60; SKEP=path skips that build)
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
+. "$top/tests/lib/budgets.sh"
 . "$top/tests/lib/node.sh"
 . "$top/tests/lib/swarm.sh"
+. "$top/tests/lib/usage.sh"
 idle=${1:-60}
 need_root tests/bench/footprint.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static strace:strace curl:curl jq:jq
-need_rust
-skep=${SKEP:-$(release_binary)}
+need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static strace:strace curl:curl jq:jq python3:python3
+if [ -n "${SKEP:-}" ]; then
+  skep=$SKEP
+  ! grep -q GLIBC_TUNABLES "$skep" || say "warning: $skep uses glibc, but the memory budget is for the musl build"
+else
+  target=$(uname -m | sed 's/^\(armv[67]\).*/\1/')
+  "$top/cross/build.sh" "$target"
+  skep=$(echo "$top"/dist/skep-*-"$target")
+fi
 
 node_start "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
@@ -29,19 +38,16 @@ pids() {
 }
 pss() { awk '/^Pss:/ { print $2 }' "/proc/$1/smaps_rollup"; }
 threads() { awk '/^Threads:/ { print $2 }' "/proc/$1/status"; }
-ticks() { awk '{ print $14 + $15 }' "/proc/$1/stat"; }
-disk_bytes() { awk '/^write_bytes/ { print $2 }' "/proc/$1/io"; }
 
-over=()
-# What was measured, in whole numbers, and the most that it may be.
-within() {
-  echo "$1: $2 (budget $3)"
-  [ "$2" -le "$3" ] || over+=("$1")
+# within_memory NAME MIB USAGE
+within_memory() {
+  at_most "$1: PSS, MiB" "$2" $(usage_samples "$3" pss)
+  printf '%s: anonymous memory, MiB: %.2f\n' "$1" "$(usage_median "$3" anon)"
 }
 
 # Runs this many containers and tells what the node's processes take.
 with_containers() {
-  local deadline=$((SECONDS + 120)) face pid line="" total=0 threads=0 kib
+  local deadline=$((SECONDS + 120)) face pid line="" threads=0 kib usage
   "$skep" service scale -d "quiet=$1" >/dev/null
   until [ "$("$skep" service ls --format '{{.Replicas}}')" = "$1/$1" ] && [ "$(pids shim | wc -l)" = "$1" ]; do
     [ $SECONDS -lt $deadline ] || die "the replicas did not run"
@@ -54,11 +60,13 @@ with_containers() {
       kib=$(pss "$pid") count=$((count + 1)) all=$((all + kib)) own=$((own + $(threads "$pid")))
     done
     [ $count = 0 ] || line+=", $face $((all / count)) KiB and $((own / count)) threads"
-    total=$((total + all)) threads=$((threads + own))
+    threads=$((threads + own))
   done
   echo "$1 containers:${line#,} (each)"
-  within "sum of PSS with $1 containers, KiB" $total $((12 * 1024 + $1 * 717))
-  within "threads with $1 containers" $threads $((21 + $1))
+  usage=$(measure_usage "$node_dir" 2)
+  # One to nine containers have no budget of their own, and must stay within that of ten.
+  within_memory "$1 containers" $(($1 == 0 ? 9 : $1 < 10 ? 14 : 9 + $1 / 2)) "$usage"
+  at_most "threads with $1 containers" $((21 + $1)) $threads
 }
 
 echo "binary: $(stat -c %s "$(readlink -f "$skep")") bytes"
@@ -75,33 +83,31 @@ until [ "$("$skep" service ls --format '{{.Replicas}}')" = 50/50 ]; do
   sleep 0.02
 done
 echo "restart with 50 containers: $(((stopped - from) / 1000)) ms to stop, and until all are known to run $(((${EPOCHREALTIME/./} - stopped) / 1000)) ms"
-within "start with 50 containers until ready, ms" $(((ready - stopped) / 1000)) 1000
+at_most "start with 50 containers until ready, ms" 1000 $(((ready - stopped) / 1000))
 with_containers 5
 
 sum() { local pid n=0; for pid in $all; do n=$((n + $($1 "$pid"))); done; echo $n; }
 
-# idle NAME CPU THREADS CALLS: what the processes in `all` do while nothing happens, and the most that it may be:
-# thousandths of a percent of a core, threads, system calls a second.
+# idle NAME CPU THREADS CALLS DIRECTORY: what the processes in `all` do while nothing happens, and the most that it may be:
+# percent of a core, threads, system calls a second. DIRECTORY has the files of their node.
 idle() {
-  local before written tracer
-  before=$(sum ticks) written=$(sum disk_bytes)
-  sleep "$idle"
-  within "$1: CPU over $idle s, thousandths of a percent of a core" \
-    $((100000 * ($(sum ticks) - before) / $(getconf CLK_TCK) / idle)) "$2"
-  within "$1: bytes to disk over $idle s" $(($(sum disk_bytes) - written)) 0
-  within "$1: threads of all processes" "$(sum threads)" "$3"
+  local usage tracer
+  usage=$(measure_usage "$5" "$idle")
+  at_most "$1: CPU over $idle s, % of a core" "$2" $(usage_samples "$usage" cpu)
+  at_most "$1: bytes to disk over $idle s" 0 "$(usage_total "$usage" written)"
+  at_most "$1: threads of all processes" "$3" "$(sum threads)"
   strace -f -qq -e signal=none $(for pid in $all; do echo "-p $pid"; done) -o "$work/trace" &
   tracer=$!
   sleep "$idle"
   kill "$tracer"
   wait "$tracer" 2>/dev/null || :
-  within "$1: system calls a second, of all processes" $(($(grep -vc resumed "$work/trace" || :) / idle)) "$4"
-  within "$1: fsyncs over $idle s" "$(grep -cE ' (fsync|fdatasync|sync_file_range|syncfs)\(' "$work/trace" || :)" 0
+  at_most "$1: system calls a second, of all processes" "$4" $(($(grep -vc resumed "$work/trace" || :) / idle))
+  at_most "$1: fsyncs over $idle s" 0 "$(grep -cE ' (fsync|fdatasync|sync_file_range|syncfs)\(' "$work/trace" || :)"
 }
 
 work=$node_dir
 all=$(for face in daemon proxy shim; do pids $face; done)
-idle "idle with 5 containers" 100 26 5
+idle "idle with 5 containers" 0.1 26 5 "$node_dir"
 
 "$skep" service create -q -d --no-resolve-image --name loud --log-opt max-size=1m --log-opt max-file=2 busybox:bench \
   sh -c 'head -c 1024 /dev/zero | tr "\0" x; echo; sleep 20
@@ -124,12 +130,16 @@ echo "shim after 1 GB of log: PSS $(pss "$shim") KiB"
 
 node_stop
 swarm_start "$skep" 2
+# The worker gets its own copy of the binary. Otherwise its PSS would count half of each page that the manager also maps.
+kill "${swarm_pids[2]}" && wait "${swarm_pids[2]}" || :
+cp "$skep" "$swarm_dir/skep"
+swarm_binary=$swarm_dir/skep machine_start 2
 swarm_init worker
 sleep 20
 work=$swarm_dir all=
 for face in daemon proxy; do all+=" $(pids $face "$swarm_dir/2/")"; done
-within "a worker without containers: PSS, KiB" "$(sum pss)" $((12 * 1024))
-idle "a worker without containers" 300 18 220
+within_memory "a worker without containers" 9 "$(measure_usage "$swarm_dir/2" 2)"
+idle "a worker without containers" 0.3 18 220 "$swarm_dir/2"
 swarm_stop
 
-[ ${#over[@]} = 0 ] || die "over budget: $(printf '%s; ' "${over[@]}")"
+enforce_budgets

@@ -7,14 +7,19 @@
 #   sudo tests/bench/swarm.sh [form|node|leader|repeat|grace|loss|idle …]    (default: all)
 #   ROUNDS=30   rounds of form, node, leader, repeat and grace   LOSS_SECONDS=600      IDLE_SECONDS=60
 #   NODES=3     machines of idle                     SKEP=path skips the release build
+#   BASELINE=path   a binary of release 0.6.0; idle managers may wake half as often as with it
+#
+# Fails if a result misses its budget by more than its noise.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
+. "$top/tests/lib/budgets.sh"
 . "$top/tests/lib/node.sh"
 . "$top/tests/lib/swarm.sh"
+. "$top/tests/lib/usage.sh"
 rounds=${ROUNDS:-30}
 need_root tests/bench/swarm.sh
-need_packages ip:iproute2 nft:nftables runc:runc strace:strace curl:curl jq:jq busybox:busybox-static
+need_packages ip:iproute2 nft:nftables runc:runc strace:strace curl:curl jq:jq busybox:busybox-static python3:python3
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
 
@@ -25,6 +30,20 @@ told() {
   local p50 p99
   read -r p50 p99 < <(awk '{ print $1 / 1000 }' "$2" | percentiles)
   printf '  %-46s p50 %8s ms   p99 %8s ms   (%d rounds)\n' "$1" "$p50" "$p99" "$(wc -l <"$2")"
+}
+
+# Checks the p99 of the microseconds in file $3 against a budget of $2 ms. The samples are the p99 of
+# random resamples (bootstrapping): their median is the p99 itself, and their spread is its noise.
+p99_at_most() {
+  at_most "  $1, p99 in ms" "$2" $(sort -n "$3" | awk '{ v[NR] = $1 / 1000 } END {
+    srand(1)
+    for (resample = 0; NR && resample < 201; resample++) {
+      split("", drawn)
+      for (i = 0; i < NR; i++) drawn[int(rand() * NR) + 1]++
+      rank = 0
+      for (seen = 0; seen < int(NR * 0.99 + 0.999); seen += drawn[rank]) rank++
+      print v[rank]
+    } }')
 }
 
 # Number of a service's running tasks, and the microseconds at which the last one got there.
@@ -143,6 +162,7 @@ node() {
   done
   told "node dies: down" "$out/down"
   told "node dies: its replicas run elsewhere" "$out/elsewhere"
+  p99_at_most "node lost until its replicas run elsewhere" 3000 "$out/elsewhere"
   swarm_stop
 }
 
@@ -165,6 +185,7 @@ leader() {
     for n in 1 2 3; do swarm_ready 3 "$n"; done
   done
   told "leader dies: next service update is accepted" "$out/next"
+  p99_at_most "leader lost until the next write" 1000 "$out/next"
   swarm_stop
 }
 
@@ -218,6 +239,8 @@ repeat() {
     told "$which loss: all other nodes are ready" "$out/$which.ready"
     told "$which loss: a concurrent write succeeds" "$out/$which.write"
   done
+  cat "$out/first.elsewhere" "$out/second.elsewhere" >"$out/elsewhere"
+  p99_at_most "manager lost until its replicas run elsewhere" 3000 "$out/elsewhere"
   swarm_stop
 }
 
@@ -280,47 +303,54 @@ NFT
   swarm_stop
 }
 
-idle() {
-  local seconds=${IDLE_SECONDS:-60} nodes=${NODES:-3} n face
-  echo "idle: $nodes nodes, three of them managers, a service on each, for $seconds s"
-  swarm_start "$skep" "$nodes"
-  local roles=(manager manager)
+# Starts $2 idle nodes of binary $1. Sets `leads` to the leader's machine, and `usage` to what each
+# machine uses in $3 seconds.
+measure_idle() {
+  local nodes=$2 n roles=(manager manager) samplers=()
+  swarm_start "$1" "$nodes"
   for n in $(seq 4 "$nodes"); do roles+=(worker); done
   swarm_init "${roles[@]}"
   on 1 service create -q -d --name web --mode global skep/hello >/dev/null
   running_after 1 web "$nodes" 0 >/dev/null
+  leads=$(leading_machine)
   sleep 20
-  faces() { # daemon, proxy or shim of a machine
-    local dir
-    for dir in /proc/[0-9]*; do
-      tr '\0' ' ' 2>/dev/null <"$dir/cmdline" | grep -q "^[^ ]*skep $2 .*$swarm_dir/$1/" && echo "${dir#/proc/}"
-    done
-    return 0
-  }
-  sum() { # of what an awk program says of a /proc file of a machine's daemon, proxy and shims
-    local pid total=0
-    for pid in ${all[$1]}; do total=$((total + $(awk "$3" "/proc/$pid/$2"))); done
-    echo "$total"
-  }
-  sent() { ip netns exec "$swarm_ns$1" cat /sys/class/net/eth0/statistics/tx_bytes; }
-  local -a all ticks bytes disk
-  for n in $(seq "$nodes"); do all[n]=$(for face in daemon proxy shim; do faces "$n" "$face"; done | tr '\n' ' '); done
   for n in $(seq "$nodes"); do
-    ticks[n]=$(sum "$n" stat '{ print $14 + $15 }') bytes[n]=$(sent "$n") disk[n]=$(sum "$n" io '/^write_bytes/ { print $2 }')
+    measure_usage "$swarm_dir/$n" "$3" >"$swarm_dir/$n.usage" &
+    samplers[n]=$!
   done
-  sleep "$seconds"
   for n in $(seq "$nodes"); do
-    awk -v n="$n" -v role="$([ "$n" -le 3 ] && echo manager || echo worker)" -v hz="$(getconf CLK_TCK)" -v s="$seconds" \
-      -v pss="$(sum "$n" smaps_rollup '/^Pss:/ { print $2 }')" -v t="$(($(sum "$n" stat '{ print $14 + $15 }') - ticks[n]))" \
-      -v b="$(($(sent "$n") - bytes[n]))" -v d="$(($(sum "$n" io '/^write_bytes/ { print $2 }') - disk[n]))" 'BEGIN {
-        printf "  machine %2d (%s): PSS %.1f MiB, CPU %.2f %%, %d bytes sent a second, %d bytes to disk\n", n, role, pss / 1024, 100 * t / hz / s, b / s, d }'
+    wait "${samplers[n]}"
+    usage[n]=$(<"$swarm_dir/$n.usage")
+    printf '  machine %2d (%s): %s\n' "$n" \
+      "$([ "$n" = "$leads" ] && echo leader || { [ "$n" -le 3 ] && echo follower; } || echo worker)" "$(usage_summary "${usage[n]}")"
   done
-  strace -f -qq -e signal=none -e trace=fsync,fdatasync,sync_file_range,syncfs -o "$swarm_dir/trace" -p "${swarm_pids[1]}" &
+  [ "$(leading_machine)" = "$leads" ] || die "the leader of an idle swarm changed"
+}
+
+idle() {
+  local seconds=${IDLE_SECONDS:-60} nodes=${NODES:-3} n leads usage=() old_leader old_follower
+  if [ -n "${BASELINE:-}" ]; then
+    echo "idle: the baseline, $BASELINE"
+    measure_idle "$BASELINE" "$nodes" "$seconds"
+    old_leader=${usage[leads]} old_follower=${usage[leads % 3 + 1]}
+    swarm_stop
+  fi
+  echo "idle: $nodes nodes, three of them managers, a service on each, for $seconds s"
+  measure_idle "$skep" "$nodes" "$seconds"
+  [ "$nodes" != 3 ] || at_most "  leader of three: CPU, % of a core" 0.6 $(usage_samples "${usage[leads]}" cpu)
+  if [ -n "${BASELINE:-}" ]; then
+    at_most "  leader: wake-ups against the baseline" 0.5 \
+      $(usage_ratios "${usage[leads]}" "$old_leader" wakeups)
+    at_most "  follower: wake-ups against the baseline" 0.5 \
+      $(usage_ratios "${usage[leads % 3 + 1]}" "$old_follower" wakeups)
+  fi
+  at_most "  all machines: bytes to disk" 0 "$(usage_total "${usage[*]}" written)"
+  strace -f -qq -e signal=none -e trace=fsync,fdatasync,sync_file_range,syncfs -o "$swarm_dir/trace" -p "${swarm_pids[leads]}" &
   local tracer=$!
   sleep "$seconds"
   kill "$tracer"
   wait "$tracer" 2>/dev/null || :
-  echo "  machine 1: $(grep -c sync "$swarm_dir/trace" || :) fsyncs in $seconds s (goal 0)"
+  at_most "  leader: fsyncs in $seconds s" 0 "$(grep -c sync "$swarm_dir/trace" || :)"
   swarm_stop
 }
 
@@ -331,3 +361,4 @@ for part in "$@"; do
     *) die "unknown part: $part (form, node, leader, repeat, grace, loss, idle)" ;;
   esac
 done
+enforce_budgets
