@@ -81,7 +81,7 @@ impl Forwarder {
             let result = self.send_command(leader, outgoing.connection, &command).await;
             result.map_err(|err| to_dial_error(address, err).into())
         };
-        with_timeout(deadline, work).await.unwrap_or(Err(ForwardError::Timeout))
+        with_timeout(deadline, Box::pin(work)).await.unwrap_or(Err(ForwardError::Timeout))
     }
 
     async fn send_command(
