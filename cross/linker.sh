@@ -14,5 +14,12 @@ if ! command=$(grep '^ld\.lld ' <<<"$log" | tail -n 1); then
   exit 1
 fi
 read -ra arguments <<<"$command"
-# Folds identical functions, and packs the relocations, which musl's start code applies.
-exec python3 -m ziglang "${arguments[@]}" --icf=all --pack-dyn-relocs=relr
+objects=()
+for argument in "$@"; do [[ $argument != *.o ]] || objects+=("$argument"); done
+order=$(mktemp)
+trap 'rm -f "$order"' EXIT
+python3 "$(dirname "$0")/function_order.py" symbols "${objects[@]}" >"$order"
+# Folds identical functions, packs the relocations, which musl's start code applies, and places the
+# functions of an idle node together.
+python3 -m ziglang "${arguments[@]}" --icf=all --pack-dyn-relocs=relr \
+  "--symbol-ordering-file=$order" --no-warn-symbol-ordering
