@@ -22,6 +22,7 @@ import struct
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 LIST = Path(__file__).with_name("startup-functions.txt")
@@ -33,17 +34,17 @@ WAIT_ALL = 0x40000000
 AT_PHDR = 3
 
 
-def short_name(name):
+def short_name(name: str) -> str:
     name = re.sub(r"( \(\..*|::h[0-9a-f]{16})$", "", name).replace("->", "")
     while (shorter := re.sub(r"(?<=[\w:])<[^<>]*>", "", name)) != name:
         name = shorter
     return name.rstrip(":")
 
 
-def functions(path):
+def functions(path: str) -> Iterator[tuple[int, str, str]]:
     """Yields the address, symbol and short name of each function."""
 
-    def lines(*options):
+    def lines(*options: str) -> Iterator[list[str]]:
         command = ["llvm-nm", "--defined-only", "--no-sort", *options, path]
         output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
         return (line.split(" ", 2) for line in output.splitlines())
@@ -53,7 +54,7 @@ def functions(path):
             yield int(address, 16), symbol, short_name(name)
 
 
-def print_symbols(*objects):
+def print_symbols(*objects: str) -> None:
     listed = set(LIST.read_text().splitlines())
     for path in objects:
         for _, symbol, name in functions(path):
@@ -61,28 +62,29 @@ def print_symbols(*objects):
                 print(symbol)
 
 
-def ptrace(request, pid, address=0, data=0):
+def ptrace(request: int, pid: int, address: int = 0, data: int = 0) -> int:
     call = ctypes.CDLL(None).ptrace
     call.restype = ctypes.c_ulong
-    return call(request, pid, ctypes.c_ulong(address), ctypes.c_ulong(data))
+    return int(call(request, pid, ctypes.c_ulong(address), ctypes.c_ulong(data)))
 
 
-def file_offset(image, address):
+def file_offset(image: bytes, address: int) -> int:
     (table,), (count,) = struct.unpack_from("Q", image, 32), struct.unpack_from("H", image, 56)
     for kind, _, offset, start, _, size, _, _ in struct.iter_unpack(
         "IIQQQQQQ", image[table : table + 56 * count]
     ):
         if kind == 1 and start <= address < start + size:
-            return address - start + offset
+            return int(address - start + offset)
     sys.exit(f"no segment contains the address {address:#x}")
 
 
-def load_address(pid, image):
-    auxiliary = dict(struct.iter_unpack("QQ", Path(f"/proc/{pid}/auxv").read_bytes()))
-    return auxiliary[AT_PHDR] - struct.unpack_from("Q", image, 32)[0]
+def load_address(pid: int, image: bytes) -> int:
+    entries = struct.iter_unpack("QQ", Path(f"/proc/{pid}/auxv").read_bytes())
+    auxiliary = {kind: value for kind, value in entries}
+    return int(auxiliary[AT_PHDR] - struct.unpack_from("Q", image, 32)[0])
 
 
-def traps(command):
+def traps(command: list[str]) -> Iterator[int]:
     """Runs a command, and yields each thread that stops at a breakpoint. Then resumes it."""
     if (child := os.fork()) == 0:
         ptrace(TRACEME, 0)
@@ -103,9 +105,10 @@ def traps(command):
             ptrace(CONT, pid, 0, 0 if received in (signal.SIGTRAP, signal.SIGSTOP) else received)
 
 
-def trace(binary, output, *arguments):
+def trace(binary: str, output: str, *arguments: str) -> None:
     """Starts each function of a copy with a breakpoint, and removes it at the first call."""
-    image, names = Path(binary).read_bytes(), {}
+    image = Path(binary).read_bytes()
+    names: dict[int, list[str]] = {}
     patched = bytearray(image)
     for address, _, name in functions(binary):
         names.setdefault(address, []).append(name)
@@ -124,7 +127,7 @@ def trace(binary, output, *arguments):
 
 
 if __name__ == "__main__":
-    commands = {"symbols": print_symbols, "trace": trace}
+    commands: dict[str, Callable[..., None]] = {"symbols": print_symbols, "trace": trace}
     if len(sys.argv) < 3 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     commands[sys.argv[1]](*sys.argv[2:])

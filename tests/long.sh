@@ -121,25 +121,28 @@ stage_vm() {
   tests/vm.sh --wireguard
 }
 
-# Every benchmark, against its peer.
+# Builds the static binary of the tree in a directory, and prints the path of a copy.
+static_binary() {
+  (cd "$1" && cross/build.sh "$(uname -m)" >&2) || return
+  install -D "$1"/dist/skep-*-"$(uname -m)" "$top/target/long/$2/skep" && echo "$top/target/long/$2/skep"
+}
+
+# Every benchmark, against its peer or release 0.6.0. SKEP and BASELINE name binaries that are already built.
 stage_bench() {
-  TIME_BUDGETS=1 cargo test --quiet --release --test it -- --nocapture after_a_reboot
-  tests/bench/create.sh
-  tests/bench/footprint.sh
-  tests/bench/observe.sh
-  tests/bench/proxy.sh
-  tests/bench/mesh.sh
-  tests/bench/chapter.sh
-  tests/bench/election.sh
-  tests/bench/proposals.sh
-  tests/bench/schedule.sh
-  tests/bench/swarm.sh
-  tests/bench/floating_ip.sh
-  tests/bench/update.sh
-  tests/bench/probe.sh
-  tests/bench/transfer.sh
-  tests/bench/standby.sh
-  tests/bench/pull.sh
+  local name failed=()
+  if [ -z "${BASELINE:-}" ]; then
+    mkdir -p target/released/static
+    git archive c287b62e | tar -x -C target/released/static
+    BASELINE=$(static_binary target/released/static baseline)
+  fi
+  SKEP=${SKEP:-$(static_binary . current)}
+  export SKEP BASELINE
+  TIME_BUDGETS=1 cargo test --quiet --release --test it -- --nocapture after_a_reboot || failed+=(after_a_reboot)
+  for name in create deploy restart_loop footprint observe proxy mesh services chapter election proposals schedule \
+    swarm scale floating_ip update probe transfer standby pull; do
+    "tests/bench/$name.sh" || failed+=("$name")
+  done
+  [ ${#failed[@]} = 0 ] || die "these benchmarks failed: ${failed[*]}"
 }
 
 # Twenty minutes of starting and stopping containers.

@@ -53,7 +53,8 @@ stage_units() {
 stage_shell() {
   find .ci .config cross src systemd tests -type f \( -name '*.sh' -o -path .ci/run \) |
     grep -vxFf .config/shellcheck-exempt.txt | xargs -d '\n' shellcheck --external-sources
-  find tests -name '*.py' -exec pyflakes3 {} +
+  find tests cross/function_order.py -name '*.py' -exec pyflakes3 {} +
+  mypy --strict --cache-dir "$out/mypy" cross/function_order.py
 }
 
 stage_javascript() {
@@ -143,7 +144,7 @@ need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busyb
   docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
   dnsmasq:dnsmasq-base openvpn:openvpn \
   dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
-  iptables-legacy:iptables pyflakes3:pyflakes3 bsdtar:libarchive-tools zstd:zstd
+  iptables-legacy:iptables pyflakes3:pyflakes3 mypy:mypy bsdtar:libarchive-tools zstd:zstd
 [ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata
 need_rust
 need_docker_client
