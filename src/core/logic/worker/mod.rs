@@ -39,6 +39,7 @@
 mod actions;
 mod adopt;
 mod chain;
+mod claims;
 mod containers;
 mod events;
 mod files;
@@ -100,8 +101,7 @@ pub struct Worker {
     fence: Fence,
     /// Epoch and term of the highest persisted fence.
     persisted_fence: (u64, u64),
-    /// The last claims from the leader were not empty.
-    has_claims: bool,
+    claims: claims::HostClaims,
     routes: Routes,
     files: FileCache,
     /// The table is not sent before this time or the first assignments.
@@ -129,7 +129,7 @@ impl Worker {
             next_successor_at: None,
             fence: config.fence,
             persisted_fence: (config.fence.epoch, config.fence.term),
-            has_claims: false,
+            claims: claims::HostClaims::default(),
             tasks,
             networks,
             routes: Routes::new(has_previous_table, previous_mesh.unwrap_or_default()),
@@ -196,6 +196,7 @@ impl Worker {
             self.issue_actions(now, out);
         }
         self.issue_probes(now, out);
+        self.claims.release(&self.tasks, out);
         self.restarts.update(&mut self.tasks);
         self.send_report(out);
     }
@@ -290,8 +291,7 @@ impl Worker {
         let changes_data = added.any(|task| !task.spec.container.mounts.is_empty())
             || (assignments.claims.is_some() && !assignments.complete);
         if let Some(claims) = assignments.claims.take() {
-            self.has_claims = !claims.is_empty();
-            out.push(Output::Claims(claims));
+            self.claims.receive(claims, &self.tasks, out);
             let waiting = self.tasks.values_mut();
             waiting
                 .filter(|it| it.status.message == MESSAGE_AWAITS_DATA)
@@ -299,7 +299,7 @@ impl Worker {
         }
         let leader = (self.fence.epoch, self.fence.term);
         // A sole manager has no other leader to fence off.
-        let is_due = leader > self.persisted_fence || (changes_data && self.has_claims);
+        let is_due = leader > self.persisted_fence || (changes_data && !self.claims.is_empty());
         if is_due && !self.session.is_single_manager() {
             self.persisted_fence = leader;
             out.push(Output::PersistFence { fence: self.fence });

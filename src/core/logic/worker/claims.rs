@@ -1,0 +1,53 @@
+//! Passes the leader's claims to the host, which persists them.
+//!
+//! **Invariant:** the host keeps a claim while the record of a stopped task may still say that it
+//! should run. After a restart without a leader, only the claim keeps that task from the data.
+
+use super::io::Output;
+use super::task_machine::TaskMachine;
+use crate::base::collections::BTreeMap;
+use crate::base::id::TaskId;
+use crate::model::volume_copy::Claims;
+
+#[derive(Debug, Default)]
+pub(super) struct HostClaims {
+    /// The claims that the host has.
+    sent: Claims,
+    /// Those among them that the leader has dropped.
+    retained: Vec<String>,
+}
+
+impl HostClaims {
+    pub(super) fn is_empty(&self) -> bool {
+        self.sent.len() == self.retained.len()
+    }
+
+    pub(super) fn receive(
+        &mut self,
+        claims: Claims,
+        tasks: &BTreeMap<TaskId, TaskMachine>,
+        out: &mut Vec<Output>,
+    ) {
+        let mut dropped = std::mem::replace(&mut self.sent, claims);
+        let may_restart = has_stale_writer(tasks);
+        dropped.retain(|name, _| may_restart && !self.sent.contains_key(name));
+        self.retained = dropped.keys().cloned().collect();
+        self.sent.extend(dropped);
+        out.push(Output::Claims(self.sent.clone()));
+    }
+
+    /// Drops the retained claims once the records are current.
+    pub(super) fn release(&mut self, tasks: &BTreeMap<TaskId, TaskMachine>, out: &mut Vec<Output>) {
+        if !self.retained.is_empty() && !has_stale_writer(tasks) {
+            let retained = std::mem::take(&mut self.retained);
+            self.sent.retain(|name, _| !retained.contains(name));
+            out.push(Output::Claims(self.sent.clone()));
+        }
+    }
+}
+
+fn has_stale_writer(tasks: &BTreeMap<TaskId, TaskMachine>) -> bool {
+    let writes =
+        |state: &TaskMachine| state.task.spec.container.mounts.iter().any(|it| !it.read_only);
+    tasks.values().any(|state| state.has_stale_record() && writes(state))
+}
