@@ -45,7 +45,7 @@ redis() {
     awk -F'"' '$2 == "GET" { print $4 }'
 }
 pgbench() {
-  nsenter -t "$1" -n "$postgres/bin/pgbench" -h "$2" -U postgres -c "$3" -T "$seconds" -nS | awk '$1 == "tps" { print $3 }'
+  nsenter -t "$1" -n "$postgres/bin/pgbench" -h "$2" -U postgres -c "$3" -T "$seconds" -nS postgres | awk '$1 == "tps" { print $3 }'
 }
 
 # Alternates the order of the two sides.   usage: compare NAME BUDGET PROGRAM CONNECTIONS PID ADDRESS PID ADDRESS
@@ -64,7 +64,7 @@ measure_local() {
   deploy 1
   create 1 --name pgbench --user postgres servers:1 sh -c "initdb -N -A trust /data/db &&
     echo 'host all all all trust' >>/data/db/pg_hba.conf && exec postgres -D /data/db -h '*' -k /data"
-  wait_for PostgreSQL nsenter -t "$client" -n "$postgres/bin/pgbench" -h "$(virtual_ip pgbench)" -U postgres -iq
+  wait_for PostgreSQL nsenter -t "$client" -n "$postgres/bin/pgbench" -h "$(virtual_ip pgbench)" -U postgres -iq postgres
   for program in redis pgbench; do
     for connections in 1 50; do
       compare "$program with $connections clients, name against address" 0.95 "$program" "$connections" \

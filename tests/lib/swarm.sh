@@ -77,7 +77,7 @@ swarm_init() {
 # Waits until this many nodes are ready, and the managers among them reachable.
 swarm_ready() {
   local deadline=$((SECONDS + 60))
-  until [ "$(api_of "${2:-1}" /nodes | jq '[.[] | select(.Status.State == "ready" and (.ManagerStatus == null or .ManagerStatus.Reachability == "reachable"))] | length')" = "$1" ]; do
+  until [ "$(api_of "${2:-1}" /nodes | jq '[.[] | objects | select(.Status.State == "ready" and (.ManagerStatus == null or .ManagerStatus.Reachability == "reachable"))] | length')" = "$1" ]; do
     [ $SECONDS -lt $deadline ] || { on "${2:-1}" node ls >&2; die "not all of $1 nodes got ready"; }
     sleep 0.05
   done
