@@ -66,7 +66,7 @@ pub(crate) fn render(names: &Names, state: &NetState) -> String {
         SETS.iter().map(|(set, _)| format!("flush set inet {table} {set}\n")).collect();
     let sets: String =
         SETS.iter().map(|(set, kind)| format!("\tset {set} {{ {kind}; }}\n")).collect();
-    let elements = render_add(names, state);
+    let (forwarding, elements) = (render_forwarding(prefix), render_add(names, state));
     format!(
         r#"add table inet {table}
 flush table inet {table}
@@ -111,7 +111,15 @@ table inet {table} {{
 		type filter hook output priority mangle; policy accept;
 		oifname "{prefix}*" meta l4proto udp ip saddr @tasks ct mark set {PROXIED_FLOW} delete @udp_by_task {{ {FLOW} }}
 	}}
-	chain forward {{
+{forwarding}}}
+{flush}{elements}{rollback}"#
+    )
+}
+
+/// The chains for packets that the host routes from or to a task.
+fn render_forwarding(prefix: &str) -> String {
+    format!(
+        r#"	chain forward {{
 		type filter hook forward priority filter; policy accept;
 		iifname "{prefix}*" jump from_task
 		oifname "{prefix}*" jump to_task
@@ -130,8 +138,7 @@ table inet {table} {{
 		type nat hook postrouting priority srcnat; policy accept;
 		oifname != "{prefix}*" oifname != "lo" ip saddr @pools ip daddr != @pools masquerade
 	}}
-}}
-{flush}{elements}{rollback}"#
+"#
     )
 }
 
