@@ -142,7 +142,7 @@ fn open_flows_keep_their_task_through_restarts_and_scaling() {
         wait_for_path(&cluster, &client, vip, true);
     });
 
-    // The test still holds the server's socket, so no FIN has told the client.
+    // The test still holds the server's socket, so the client has received no FIN.
     cluster.nodes[0].ok(&["service", "update", "-q", "--force", "server"]);
     cluster.nodes[0].wait("the removal of the old task", || (!server.netns.exists()).then_some(()));
     (&direct[0]).write_all(b"?").unwrap();
