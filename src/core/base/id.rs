@@ -24,11 +24,18 @@ impl Id {
     /// The digits, most significant first, padded with `0`.
     fn digits(self) -> [u8; ID_CHARS] {
         const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
+        // A 128-bit division is slow, so each one yields as many digits as fit in 64 bits.
+        const CHUNK_DIGITS: u8 = 12;
+        const CHUNK: u128 = 36_u128.pow(CHUNK_DIGITS as u32);
         let mut rest = self.0;
         let mut out = [b'0'; ID_CHARS];
-        for digit in out.iter_mut().rev() {
-            *digit = DIGITS[usize::try_from(rest % 36).unwrap_or(0)];
-            rest /= 36;
+        for digits in out.rchunks_mut(CHUNK_DIGITS.into()) {
+            let mut chunk = u64::try_from(rest % CHUNK).unwrap_or(0);
+            rest /= CHUNK;
+            for digit in digits.iter_mut().rev() {
+                *digit = DIGITS[usize::try_from(chunk % 36).unwrap_or(0)];
+                chunk /= 36;
+            }
         }
         out
     }

@@ -17,6 +17,7 @@ mod beacons;
 mod hostnames;
 mod keys;
 mod memory;
+mod peers;
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -44,9 +45,6 @@ use crate::model::protocol::peer::ManagerAddress;
 const START_RETRY_DELAY: Span = Span::from_secs(30);
 
 const STOP_POLL_INTERVAL: Span = Span::from_millis(10);
-
-/// Maximum number of persisted peer addresses. Any one peer is enough to find the others.
-const PEERS_MAX: usize = 16;
 
 /// Gossip entry: the `address:port` on which the node accepts connections.
 const ADDRESS_ENTRY: &str = "at";
@@ -384,17 +382,7 @@ impl Discovery {
 
     /// Persists the peer addresses if they have changed.
     fn remember_peers(&mut self, members: &[Member]) {
-        let mut peers = self.peers.clone();
-        for member in members.iter().filter(|it| it.alive) {
-            let Ok(node) = member.node.parse() else { continue };
-            if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
-                // Evict peers that are no longer members.
-                peers.retain(|id, _| members.iter().any(|it| it.node == id.to_string()));
-            }
-            if peers.len() < PEERS_MAX || peers.contains_key(&node) {
-                peers.insert(node, member.address);
-            }
-        }
+        let peers = peers::updated(self.peers.clone(), members);
         if peers != self.peers {
             self.peers = peers;
             self.persist(false);
