@@ -17,5 +17,7 @@ fn main() -> io::Result<()> {
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     compress::directory("src/docs", &out.join("manual"))?;
     compress::directory("src/cli/commands/dashboard/page", &out.join("dashboard"))?;
+    // cargo does not know that `cross/linker.sh` reads this list.
+    println!("cargo::rerun-if-changed=cross/startup-functions.txt");
     static_link::configure(&out)
 }
