@@ -25,6 +25,8 @@ task_of() { api "/tasks?filters=%7B%22service%22%3A%5B%22$1%22%5D%7D"; }
 running_after() {
   local name=$1 from=$2 stamp deadline=$((SECONDS + 30))
   while :; do
+    # curl and jq would take a core from the task's start, while runc has the machine to itself.
+    sleep 0.4
     stamp=$(task_of "$name" | jq -r '.[] | select(.Status.State == "running") | .Status.Timestamp')
     [ -z "$stamp" ] || break
     [ $SECONDS -lt $deadline ] || die "$name did not run: $(task_of "$name")"
