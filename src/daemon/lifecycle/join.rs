@@ -18,10 +18,11 @@ use crate::daemon::storage::node_files::{self, StoredGossip};
 use crate::host::net::address;
 use crate::host::os::clock;
 use crate::host::peers::{
-    self, Clocks, DialError, Endpoint, ExpectedPeer, JoinCredentials, PORT, resolve,
+    self, Clocks, Connection, DialError, Endpoint, ExpectedPeer, JoinCredentials, PORT, resolve,
 };
 use crate::host::pki::{Credentials, NodeKey, Trust};
 use crate::logic::manager::wire;
+use crate::model::address::host_of;
 use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
@@ -120,6 +121,11 @@ impl Host {
             *attempt = None;
         }
         let issued = response?;
+        if let Err(reason) = Box::pin(check_advertised_address(&issued)).await {
+            withdraw(&issued.credentials, std::slice::from_ref(&issued.leader)).await;
+            // Not retryable, because each attempt would add a node and remove it again.
+            return Err(RequestError::JoinRefused(reason));
+        }
         let verified = issued.credentials.verified().identity;
         let node_identity = Identity::new(verified.node, verified.cluster, advertise, listen);
         if let Err(failure) = self.persist_join(&node_identity, &issued) {
@@ -155,6 +161,23 @@ impl Host {
     }
 }
 
+/// Verifies that this node reaches the leader at its advertised address, which all later
+/// connections use. A cloud VM has only its private address on its interface.
+async fn check_advertised_address(issued: &JoinCredentials) -> Result<(), String> {
+    let JoinCredentials { credentials, managers, leader, .. } = issued;
+    let is_elsewhere = |it: &&ManagerAddress| it.node == leader.node && it != &leader;
+    let Some(advertised) = managers.iter().find(is_elsewhere) else { return Ok(()) };
+    let Err(reason) = open_session(credentials, advertised).await else { return Ok(()) };
+    let flag = format!("--advertise-addr {}", host_of(&leader.address));
+    Err(format!(
+        "the leader responds at {}, but tells its nodes to use {}, where this node cannot reach it: \
+         {reason}. This node has not joined. If the swarm has one manager, run 'skep init \
+         --force-new-cluster {flag}' there, which keeps all services, and join again. Of several \
+         managers, each needs an --advertise-addr that this node can reach",
+        leader.address, advertised.address
+    ))
+}
+
 /// Tries each manager in turn and follows leader redirects. Retries while there is no leader,
 /// recording the reason in `last_error`. Replaces `key` if its node has been removed.
 async fn join_any(
@@ -181,6 +204,14 @@ async fn join_any(
                     *key = new_key()?;
                     busy = true;
                     failed = Some(error_chain::format(&err));
+                }
+                Err(JoinError::Redirected(err)) => {
+                    retryable = true;
+                    failed = Some(format!(
+                        "{manager} redirects to the leader, but {}. Each manager needs an \
+                         --advertise-addr that this node can reach",
+                        error_chain::format(&err)
+                    ));
                 }
                 Err(JoinError::Dial(err)) => {
                     busy |= matches!(
@@ -239,6 +270,18 @@ async fn send_going_down(
     credentials: &Credentials,
     manager: &ManagerAddress,
 ) -> Result<(), String> {
+    let mut connection = open_session(credentials, manager).await?.map_err(|it| it.to_string())?;
+    let sent = connection.sender.send(&Message::ShuttingDown).await;
+    sent.map_err(|err| error_chain::format(&err))?;
+    connection.sender.close().await;
+    Ok(())
+}
+
+/// Connects to a manager without registering. Fails unless that manager accepts or refuses.
+async fn open_session(
+    credentials: &Credentials,
+    manager: &ManagerAddress,
+) -> Result<Result<Connection, Refusal>, String> {
     let trust =
         Trust::new(credentials.roots().to_vec()).map_err(|err| error_chain::format(&err))?;
     let endpoint = Endpoint::new(credentials, trust, Clocks::default());
@@ -246,17 +289,18 @@ async fn send_going_down(
     let addresses = resolve(&manager.address).await.map_err(|err| error_chain::format(&err))?;
     let address = addresses.first().ok_or("no address")?;
     let dialled = endpoint.dial(*address, ExpectedPeer::Node(manager.node), Call::Session);
-    let mut connection =
-        Box::pin(dialled).await.map_err(|err| error_chain::format(&err))?.connection;
-    let sent = connection.sender.send(&Message::ShuttingDown).await;
-    sent.map_err(|err| error_chain::format(&err))?;
-    connection.sender.close().await;
-    Ok(())
+    match Box::pin(dialled).await {
+        Ok(call) => Ok(Ok(call.connection)),
+        Err(DialError::Refused { refusal, .. }) => Ok(Err(refusal)),
+        Err(err) => Err(error_chain::format(&err)),
+    }
 }
 
 enum JoinError {
     Resolve(peers::ResolveError),
     Dial(DialError),
+    /// The leader is unreachable at the address that another manager has named.
+    Redirected(DialError),
 }
 
 async fn join_via(
@@ -291,6 +335,11 @@ async fn join_via(
             (Some(leader), _) => {
                 redirects += 1;
                 addresses = resolve(&leader).await.map_err(JoinError::Resolve)?;
+            }
+            (None, Some(err @ (DialError::ConnectTimeout { .. } | DialError::Connect { .. })))
+                if redirects > 0 =>
+            {
+                return Err(JoinError::Redirected(err));
             }
             (None, Some(err)) => return Err(JoinError::Dial(err)),
             (None, None) => {

@@ -38,6 +38,8 @@ pub(crate) struct JoinCredentials {
     pub credentials: Credentials,
     /// Manager addresses.
     pub managers: Vec<ManagerAddress>,
+    /// The leader, at the address where it has admitted this node. It may advertise another.
+    pub leader: ManagerAddress,
     /// Gossip keys. The first is used for encryption.
     pub gossip_keys: Vec<[u8; 32]>,
 }
@@ -91,7 +93,8 @@ pub(crate) async fn join(
                 return Err(pki(PkiError::Untrusted));
             }
             let (managers, gossip_keys) = (joined.managers, joined.gossip_keys);
-            Ok(JoinCredentials { credentials, managers, gossip_keys })
+            let leader = ManagerAddress { node: server.node, address: address.to_string() };
+            Ok(JoinCredentials { credentials, managers, leader, gossip_keys })
         }
         other => Err(unexpected(address, &other)),
     }

@@ -249,3 +249,38 @@ fn a_worker_behind_nat_returns_to_a_restored_manager() {
     wait_for_port(manager, 8001, "a");
     assert_eq!(task_id(manager, "a"), task);
 }
+
+/// As on a cloud VM, the manager's interface has a private address, and 1:1 NAT a public one.
+#[test]
+fn join_fails_until_the_manager_advertises_a_reachable_address() {
+    let cluster = Cluster::swarm(&[]);
+    let (manager, home) = (&cluster.nodes[0], Home::new(&cluster, 1, 1));
+    let (private, public) = (address(0), "203.0.113.7");
+    let rules = format!(
+        "table ip cloud {{
+          chain nat {{ type nat hook prerouting priority dstnat; ip daddr {public} dnat to {private}; }}
+          chain raw {{ type filter hook prerouting priority raw; iifname home1 ip daddr {private} drop; }}
+        }}"
+    );
+    run_checked(&mut inside(&cluster.bridge, &["nft", &rules]));
+    run(manager, "service create -d --name web skep/hello");
+    let task = task_id(manager, "web");
+    let token = manager.ok(&["join-token", "-q", "worker"]);
+    let (worker, join) = (&home.nodes[0], ["join", "--token", &token, public]);
+
+    let error = worker.fails(&join).err;
+    assert!(error.contains(&format!("tells its nodes to use {private}:2377")), "{error}");
+    assert_eq!(worker.ok(&["info", "-f", "{{.Swarm.LocalNodeState}}"]), "inactive");
+    let states = || manager.ok(&["node", "ls", "--format", "{{.Status}}"]);
+    manager.wait("the node is removed", || (states() == "Ready").then_some(()));
+
+    let remedy = error.split('\'').nth(1).unwrap();
+    run(manager, remedy.strip_prefix("skep ").unwrap());
+    manager.wait("the manager has its public address", || {
+        let stored = manager.ok(&["node", "inspect", "-f", "{{.Status.Addr}}", "self"]);
+        (stored == public).then_some(())
+    });
+    worker.ok(&join);
+    manager.wait("the worker is ready", || (states() == "Ready\nReady").then_some(()));
+    assert_eq!(task_id(manager, "web"), task);
+}
