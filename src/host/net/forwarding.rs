@@ -4,6 +4,9 @@
 //! drops transit traffic: forwarded packets that neither come from nor go to a task. A machine that
 //! was already forwarding is left alone.
 //!
+//! Docker would have enabled forwarding itself had it started first, and filters it only in that
+//! case. The rule therefore stays, and exempts what Docker's containers need.
+//!
 //! A marker file in the exec root records that skep enabled forwarding, so the rule survives a
 //! restart or an upgrade of the daemon. The rule is installed before forwarding is enabled and
 //! removed after it is disabled.
@@ -14,11 +17,16 @@ use std::path::PathBuf;
 use super::{Net, NetError, Result, sysctl};
 use crate::base::io_error::ignore_not_found;
 use crate::host::netlink::Socket;
+use crate::host::os::docker;
 
 const IP_FORWARD_SYSCTL: &str = "ipv4/ip_forward";
 
 /// The chain of the daemon's table that drops transit traffic.
 const CHAIN: &str = "skep_transit";
+
+/// The default names of the bridges of Docker and Podman. They also cover an engine that is
+/// installed while the daemon runs.
+const ENGINE_BRIDGES: [&str; 4] = ["docker*", "br-*", "podman*", "cni-podman*"];
 
 impl Net {
     /// Enables forwarding if it is disabled.
@@ -73,6 +81,13 @@ impl Net {
         if !self.drops_transit() {
             return format!("add chain inet {table} {CHAIN}\ndelete chain inet {table} {CHAIN}\n");
         }
+        let exemptions = match docker::boot_link() {
+            // Its networks may have chosen their bridges' names.
+            Some(_) => container_rules("", ""),
+            None => ENGINE_BRIDGES
+                .map(|it| container_rules(&format!("iifname {it:?} "), &format!("oifname {it:?} ")))
+                .concat(),
+        };
         format!(
             r#"table inet {table} {{
 	set bridges {{
@@ -84,7 +99,7 @@ impl Net {
 		iifname "sk*" meta iifkind "veth" accept
 		oifname "sk*" meta oifkind "veth" accept
 		meta iifkind "bridge" add @bridges {{ iif . iif }} iif . oif @bridges accept
-		meta nfproto ipv4 ct direction reply drop comment "for a task that has stopped"
+{exemptions}		meta nfproto ipv4 ct direction reply drop comment "for a task that has stopped"
 		meta nfproto ipv4 counter drop
 	}}
 }}
@@ -101,7 +116,7 @@ impl Net {
         let (_, count) = chain.split_once("counter packets ")?;
         (!count.starts_with("0 ")).then(|| {
             "this node has dropped packets that it was asked to route between other interfaces, \
-             because skep enabled IP forwarding for its tasks only (if Docker, a VPN or a hotspot \
+             because skep enabled IP forwarding for its tasks only (if a VPN, a VM or a hotspot \
              needs routing here, start the daemon with --ip-forward-no-drop, or set \
              net.ipv4.ip_forward=1 in /etc/sysctl.d and reboot)"
                 .to_owned()
@@ -130,6 +145,17 @@ impl Net {
     fn marker(&self) -> PathBuf {
         self.config.exec_root.join("net").join("ip_forward")
     }
+}
+
+/// Accepts the connections of containers on the selected bridges, and those to their published
+/// ports. Other hosts cannot connect to a container's own address.
+fn container_rules(from: &str, to: &str) -> String {
+    format!(
+        r#"		{from}meta iifkind "bridge" accept
+		{to}meta oifkind "bridge" ct state established,related accept
+		{to}meta oifkind "bridge" ct status dnat accept
+"#
+    )
 }
 
 fn is_enabled() -> Result<bool> {

@@ -5,6 +5,7 @@ pub mod child;
 pub mod clock;
 pub(crate) mod clock_steps;
 pub mod device_events;
+pub(crate) mod docker;
 pub mod entropy;
 pub mod failpoint;
 pub(crate) mod file_events;

@@ -13,18 +13,11 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, soc
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
 use crate::base::api_access::{ApiAccess, ApiView, LABEL_VIEW, VIEW_CLUSTER};
+use crate::host::os::docker;
 use crate::model::service::Labels;
 
 /// Symbolic links that are followed from a bind source. A longer chain is an ordinary bind mount.
 const LINKS_MAX: usize = 8;
-
-/// The links with which systemd and OpenRC start a Docker engine at boot.
-const DOCKER_BOOT_LINKS: [&str; 4] = [
-    "/etc/systemd/system/sockets.target.wants/docker.socket",
-    "/etc/systemd/system/multi-user.target.wants/docker.service",
-    "/etc/systemd/system/multi-user.target.wants/snap.docker.dockerd.service",
-    "/etc/runlevels/default/docker",
-];
 
 /// The API sockets of one task.
 #[derive(Debug)]
@@ -97,9 +90,7 @@ fn is_owned_by_docker(source: &str, api_socket: &Path) -> Result<bool, RuntimeEr
     if is_listening(source).context("connect to", source)? {
         return Ok(true);
     }
-    let Some(link) = DOCKER_BOOT_LINKS.iter().find(|link| is_enabled(Path::new(link))) else {
-        return Ok(false);
-    };
+    let Some(link) = docker::boot_link() else { return Ok(false) };
     let reason = format!(
         "Docker is enabled on this node ({link}) but does not listen on {source}: start Docker, \
          or, for skep's API, disable Docker or mount {}",
@@ -118,11 +109,4 @@ fn is_listening(path: &str) -> nix::Result<bool> {
         Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ECONNREFUSED) => Ok(false),
         Err(errno) => Err(errno),
     }
-}
-
-/// Whether `link` leads to a service that is installed and not masked.
-fn is_enabled(link: &Path) -> bool {
-    let unit = Path::new("/etc/systemd/system").join(link.file_name().unwrap_or_default());
-    let is_masked = std::fs::read_link(unit).is_ok_and(|target| target == Path::new("/dev/null"));
-    link.exists() && !is_masked
 }

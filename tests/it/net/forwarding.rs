@@ -118,6 +118,29 @@ fn traffic_within_a_bridge_passes_but_does_not_leave_it() {
 }
 
 #[test]
+fn containers_of_docker_keep_their_network_but_stay_private() {
+    for bridge in ["docker0", "br-5f2a0c3d9e71"] {
+        in_new_netns(|root| {
+            let container = Neighbour::behind_node(root, "0");
+            serve(&container.netns(), 80);
+            let net = root.open();
+            start_task(&net, 2, &[1]);
+            sh(&format!(
+                "ip addr flush dev side0 && ip link add {bridge} up type bridge && \
+                 ip link set side0 master {bridge} && ip addr add 198.51.100.1/24 dev {bridge} && \
+                 nft 'table ip nat {{ chain published {{ type nat hook prerouting priority dstnat; \
+                 tcp dport 9000 dnat to 198.51.100.9:80; }}; }}'"
+            ));
+            let lan = root.0.join("outside");
+            assert_reaches(&container.netns(), LAN_SERVER);
+            in_netns(&lan, || mesh::tcp_request(Ipv4Addr::new(192, 0, 2, 1), 9000)).unwrap();
+            assert_eq!(net.warnings(), [""; 0]);
+            assert!(in_netns(&lan, || dial(Ipv4Addr::new(198, 51, 100, 9), 80)).is_none());
+        });
+    }
+}
+
+#[test]
 fn the_daemon_flag_disables_the_rule() {
     for (flags, drops) in [(&[][..], true), (&["--ip-forward-no-drop"], false)] {
         let node = Node::start_with(flags);
