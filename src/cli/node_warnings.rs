@@ -15,10 +15,10 @@ use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
 use crate::cli::json;
 use crate::cli::text::ellipsis;
-use crate::model::engine::diagnosis::{KIND_NETWORK, KIND_PORT, NodeWarnings};
+use crate::model::engine::diagnosis::{KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NodeWarnings};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
-use crate::model::engine::task::Task;
+use crate::model::engine::task::{Task, TaskSpec};
 
 /// How long a command that does not wait for its tasks waits for warnings.
 const DETACHED_TIMEOUT_SECS: u64 = 1;
@@ -85,10 +85,11 @@ pub(super) fn add_to_json(client: &Client, documents: &mut [String]) -> Result<(
 }
 
 /// Prints the warnings that affect the service with this ID. A detached command prints them only
-/// for a service with published ports, because its tasks have no nodes yet.
+/// for a service with published ports or a memory limit, because its tasks have no nodes yet.
 pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Result<(), CliError> {
     let Ok(service) = ctx.client.get::<Service>(&format!("/services/{id}")) else { return Ok(()) };
-    if detached && ingress_ports(&service).is_empty() {
+    let is_limited = limits_memory(&service.spec.task_template);
+    if detached && !is_limited && ingress_ports(&service).is_empty() {
         return Ok(());
     }
     report(ctx, &[service], &Filters::default().with("service", id), detached)
@@ -102,8 +103,7 @@ pub(super) fn report(
     detached: bool,
 ) -> Result<(), CliError> {
     ctx.flush()?;
-    let timeout_secs = if detached { DETACHED_TIMEOUT_SECS } else { TIMEOUT_SECS };
-    let lines = collect(&ctx.client, services, tasks, timeout_secs).unwrap_or_default();
+    let lines = collect(&ctx.client, services, tasks, detached).unwrap_or_default();
     lines.iter().try_for_each(|line| ctx.print_error(line))
 }
 
@@ -111,18 +111,27 @@ fn collect(
     client: &Client,
     services: &[Service],
     tasks: &Filters,
-    timeout_secs: u64,
+    detached: bool,
 ) -> Result<Vec<String>, CliError> {
+    let timeout_secs = if detached { DETACHED_TIMEOUT_SECS } else { TIMEOUT_SECS };
     let ports: BTreeSet<String> = services.iter().flat_map(ingress_ports).collect();
     let tasks = tasks.clone().with("desired-state", "running").append_to("/tasks")?;
     let tasks: Vec<Task> = client.get_within(&tasks, timeout_secs)?;
-    let has_tasks = |id: &str| tasks.iter().any(|task| task.node_id == id);
+    // The tasks of a detached command may still go to any node.
+    let limits_any_node =
+        detached && services.iter().any(|it| limits_memory(&it.spec.task_template));
+    let kinds = |id: &str| -> Vec<&str> {
+        let local = || tasks.iter().filter(|task| task.node_id == id);
+        let has_limit = limits_any_node || local().any(|task| limits_memory(&task.spec));
+        let network = local().next().map(|_| KIND_NETWORK);
+        network.into_iter().chain(has_limit.then_some(KIND_MEMORY_LIMIT)).collect()
+    };
     let all: Vec<Node> = client.get_within("/nodes", timeout_secs)?;
     let names: Vec<_> =
         all.iter().map(|it| (&*it.description.hostname, &*it.status.addr)).collect();
     let mut nodes = Vec::new();
     for (node, hostname) in all.iter().zip(labels(&names)) {
-        if node.status.state == "ready" && (!ports.is_empty() || has_tasks(&node.id)) {
+        if node.status.state == "ready" && !(ports.is_empty() && kinds(&node.id).is_empty()) {
             let (id, client) = (node.id.clone(), client.on_node(&node.id));
             nodes.push(NodeClient { id, hostname, client });
         }
@@ -132,7 +141,7 @@ fn collect(
     let responses = request_all(&nodes, |client| fetch_when_applied(client, &ports, deadline));
     let mut nodes_by_text: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (node, response) in nodes.iter().zip(responses) {
-        for text in relevant(response, &ports, has_tasks(&node.id)) {
+        for text in relevant(response, &ports, &kinds(&node.id)) {
             nodes_by_text.entry(text).or_default().push(&node.hostname);
         }
     }
@@ -165,11 +174,16 @@ fn is_applied(response: &NodeWarnings, ports: &BTreeSet<String>) -> bool {
     ports.iter().all(|port| response.applied_ports.contains(port))
 }
 
-/// What to print about one node for services that publish `ports`.
+fn limits_memory(spec: &TaskSpec) -> bool {
+    spec.resources.iter().flat_map(|it| &it.limits).any(|limit| limit.memory_bytes > 0)
+}
+
+/// What to print about one node for services that publish `ports` and are affected by warnings of
+/// these `kinds`.
 fn relevant(
     response: Result<NodeWarnings, CliError>,
     ports: &BTreeSet<String>,
-    has_tasks: bool,
+    kinds: &[&str],
 ) -> BTreeSet<String> {
     const UNCONFIRMED: &str =
         "no confirmation yet that the published ports are open; run 'skep check --cluster'";
@@ -180,8 +194,7 @@ fn relevant(
     };
     let warnings = warnings.into_iter().filter(|it| match it.kind.as_str() {
         KIND_PORT => ports.contains(&it.port),
-        KIND_NETWORK => has_tasks,
-        _ => false,
+        kind => kinds.contains(&kind),
     });
     warnings.map(|it| it.text).chain((!is_confirmed).then(|| UNCONFIRMED.to_owned())).collect()
 }
@@ -232,8 +245,8 @@ mod tests {
             (error(503), None, true, ""),
             (error(404), Some("80/tcp"), true, ""),
         ] {
-            let texts =
-                relevant(response, &port.map(str::to_owned).into_iter().collect(), has_tasks);
+            let kinds = Vec::from_iter(has_tasks.then_some(KIND_NETWORK));
+            let texts = relevant(response, &port.map(str::to_owned).into_iter().collect(), &kinds);
             let first_words: Vec<_> = texts.iter().filter_map(|it| it.split(' ').next()).collect();
             assert_eq!(first_words.join(" "), expected, "{port:?} {has_tasks}");
         }

@@ -91,7 +91,7 @@ impl Host {
             exe: exe.clone(),
         })
         .map_err(|err| Fatal::new("cannot use runc", err))?;
-        let info = node_info::read(options, runtime.runc_version());
+        let info = node_info::read(options, &runtime);
         let images = Arc::new(open_images(config, &data, &info)?);
         let net = Net::open(NetConfig {
             data_root: data.path().to_owned(),

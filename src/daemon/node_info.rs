@@ -33,7 +33,16 @@ pub struct HostInfo {
     pub runc: String,
     /// `1` or `2`.
     pub cgroup_version: String,
+    /// The limits that this kernel cannot enforce: cgroup controllers, and `swap`.
+    pub unsupported_limits: Vec<&'static str>,
     pub data_root: String,
+}
+
+impl HostInfo {
+    /// Whether the kernel enforces limits of this kind.
+    pub(crate) fn can_limit(&self, kind: &str) -> bool {
+        !self.unsupported_limits.contains(&kind)
+    }
 }
 
 /// Search depth below `/dev`, enough for `/dev/bus/usb/001/002`.
@@ -52,7 +61,7 @@ const VOLUME_HEAD_BYTES: usize = 15;
 const PATH_HEAD_BYTES: usize = 2;
 
 /// Reads the host information at startup.
-pub(super) fn read(options: &Options, runc: &str) -> HostInfo {
+pub(super) fn read(options: &Options, runtime: &Runtime) -> HostInfo {
     let (kernel, hostname, machine) = match uname() {
         Ok(names) => (
             names.release().to_string_lossy().into_owned(),
@@ -69,7 +78,10 @@ pub(super) fn read(options: &Options, runc: &str) -> HostInfo {
         .map(|label| label.split_once('=').unwrap_or((label, "")))
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .collect();
+    let cgroups = runtime.cgroups();
+    let missing = ["memory", "cpu", "cpuset", "pids"].into_iter().filter(|it| !cgroups.has(it));
     HostInfo {
+        unsupported_limits: missing.chain((!cgroups.has_swap()).then_some("swap")).collect(),
         description: NodeDescription {
             hostname,
             platform: platform(&machine),
@@ -89,7 +101,7 @@ pub(super) fn read(options: &Options, runc: &str) -> HostInfo {
         kernel,
         os: os_name(),
         machine,
-        runc: runc.to_owned(),
+        runc: runtime.runc_version().to_owned(),
         cgroup_version: if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
             "2"
         } else {

@@ -13,13 +13,16 @@ use crate::daemon::node_info::HostInfo;
 use crate::daemon::requests::Request;
 use crate::daemon::status::NodeStatus;
 use crate::host::dataplane::{Dataplane, DataplaneConfig};
+use crate::host::install::prerequisites;
 use crate::host::net::Net;
 pub(crate) use crate::host::os::time_zone::zone_rule;
 use crate::host::pki::Credentials;
 use crate::host::{floating_ip, usage};
 use crate::logic::image_gc;
 use crate::logic::worker::io::RefusedPort;
-use crate::model::engine::diagnosis::{KIND_DISK, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning};
+use crate::model::engine::diagnosis::{
+    KIND_DISK, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning,
+};
 use crate::model::engine::usage::Usage;
 use crate::model::protocol::control::DataplaneStats;
 use crate::model::protocol::route::ListenKey;
@@ -94,7 +97,9 @@ impl LocalNode for Handle {
         let other = refusal.into_iter().chain(self.runtime().apparmor_warning()).chain(config);
         let other = other.map(|text| Warning::new(KIND_OTHER, text));
         let disk = disk.map(|text| Warning::new(KIND_DISK, text));
-        network.chain(ports).chain(other).chain(disk).collect()
+        let memory = (!self.host_info().can_limit("memory"))
+            .then(|| Warning::new(KIND_MEMORY_LIMIT, prerequisites::memory_warning()));
+        network.chain(ports).chain(other).chain(disk).chain(memory).collect()
     }
 
     fn diagnosis(&self) -> Option<Diagnosis<'_>> {

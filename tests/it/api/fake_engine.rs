@@ -90,6 +90,7 @@ impl FakeEngine {
             machine: "x86_64".to_owned(),
             runc: "1.1.5".to_owned(),
             cgroup_version: "2".to_owned(),
+            unsupported_limits: Vec::new(),
             data_root: "/var/lib/skep".to_owned(),
         };
         let state = State { manager: None, started: Instant::now(), requests: 0 };

@@ -283,3 +283,53 @@ fn commands_on_a_manager_show_a_workers_warnings_until_the_cause_is_gone() {
         (!inspect("--pretty").contains("Warnings")).then_some(())
     });
 }
+
+/// Restarts a node's daemon in a mount namespace that hides the memory controller.
+fn disable_memory_controller(node: &mut Node) {
+    let (list, source) = (node.dir.join("controllers"), node.dir.join("wrapper.txt"));
+    let hide = format!(
+        "all=/sys/fs/cgroup/cgroup.controllers; if [ -e $all ]; \
+         then sed s/memory// $all >{list:?} && mount --bind {list:?} $all; \
+         else umount /sys/fs/cgroup/memory; fi"
+    );
+    let script = format!(
+        "#!/bin/sh\n[ \"$1\" = daemon ] || exec {0} \"$@\"\n\
+         exec unshare -m sh -ec '{hide}; exec \"$@\"' - {0} \"$@\"\n",
+        quoted_skep()
+    );
+    fs::write(&source, script).unwrap();
+    node.stop_daemon();
+    node.program = node.dir.join("wrapper");
+    run_checked(std::process::Command::new("install").arg(source).arg(&node.program));
+    node.start_daemon();
+}
+
+#[test]
+fn a_memory_limit_that_a_node_ignores_is_reported() {
+    let mut cluster = Cluster::swarm(&["worker"]);
+    disable_memory_controller(&mut cluster.nodes[1]);
+    let (manager, worker) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let info = |node: &Node| node.ok(&["info", "-f", "{{.MemoryLimit}} {{.Warnings}}"]);
+    assert_eq!(info(manager), "true []");
+    assert!(info(worker).starts_with("false [WARNING: memory limits have no effect: "));
+
+    let warns = |line: String| {
+        let output = manager.skep(&line.split_whitespace().collect::<Vec<_>>());
+        assert_eq!(output.code, 0, "{output:?}");
+        output.err.contains("memory limits have no effect: ")
+    };
+    for (name, node, flags, expected) in [
+        ("limited", 1, "--limit-memory 64M", true),
+        ("detached", 1, "--limit-memory 64M -d", true),
+        ("unlimited", 1, "", false),
+        ("elsewhere", 0, "--limit-memory 64M", false),
+    ] {
+        let placement = format!("--update-monitor 1ms --constraint node.id=={}", cluster.id(node));
+        let line = format!("service create -q --name {name} {placement} {flags} skep/hello");
+        assert_eq!(warns(line), expected, "{name}");
+    }
+    let file = manager.dir.join("compose.yaml");
+    let service = "{image: skep/hello, mem_limit: 64M, deploy: {mode: global}}";
+    fs::write(&file, format!("services: {{web: {service}}}")).unwrap();
+    assert!(warns(format!("compose -p app -f {} up -d", file.display())));
+}

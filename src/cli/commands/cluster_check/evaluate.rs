@@ -7,7 +7,7 @@ use crate::base::duration::format_duration;
 use crate::base::units::human_size_3;
 use crate::cli::commands::standby;
 use crate::cli::output::table::natural_cmp;
-use crate::model::engine::diagnosis::{KIND_DISK, KIND_PORT, Membership};
+use crate::model::engine::diagnosis::{KIND_DISK, KIND_MEMORY_LIMIT, KIND_PORT, Membership};
 
 /// A clock that differs by more than this from the reference fails.
 const CLOCK_OFFSET_SECS_MAX: i64 = 5;
@@ -202,7 +202,9 @@ fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
         for (node, report) in nodes {
             let warnings = report.warnings.iter().filter(|it| it.kind != KIND_DISK);
             for warning in warnings.filter(|it| (it.kind == KIND_PORT) == is_port) {
-                findings.add(check, Failed, &node.name, &warning.text, "");
+                // A stock Raspberry Pi is a healthy node.
+                let verdict = if warning.kind == KIND_MEMORY_LIMIT { Warning } else { Failed };
+                findings.add(check, verdict, &node.name, &warning.text, "");
             }
         }
         let none = if is_port { "none refused" } else { "none" };

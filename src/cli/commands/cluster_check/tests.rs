@@ -5,7 +5,8 @@ use expect_test::expect;
 use super::evaluate::evaluate;
 use super::*;
 use crate::model::engine::diagnosis::{
-    GOSSIP, KIND_DISK, KIND_NETWORK, KIND_PORT, NameServerProbe, PortProbe, REFUSED, RPC, TUNNEL,
+    GOSSIP, KIND_DISK, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NameServerProbe, PortProbe,
+    REFUSED, RPC, TUNNEL,
 };
 
 struct Fixture {
@@ -252,6 +253,7 @@ fn nodes_without_results_and_versions() {
 fn warnings_and_name_servers() {
     assert_cases(&[
         (3, |it| it.warn(1, KIND_DISK, "x"), &["disk space FAILED n1 (5GB free): low disk"]),
+        (3, |it| it.warn(1, KIND_MEMORY_LIMIT, "x"), &["node warnings warning n1: x"]),
         (
             3,
             |it| (1..3).for_each(|n| it.warn(n, KIND_PORT, "port 53")),

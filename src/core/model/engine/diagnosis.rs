@@ -8,6 +8,8 @@ pub const KIND_PORT: &str = "port";
 pub const KIND_NETWORK: &str = "network";
 /// [`Warning::kind`]: the data root is almost full.
 pub const KIND_DISK: &str = "disk";
+/// [`Warning::kind`]: the kernel ignores memory limits. It matters only to services that have one.
+pub const KIND_MEMORY_LIMIT: &str = "memory-limit";
 /// [`Warning::kind`]: any other problem.
 pub const KIND_OTHER: &str = "other";
 

@@ -110,12 +110,20 @@ pub fn run_checks(data_root: &Path, with_ports: bool) -> Vec<Finding> {
     // systemd starts the daemon from this exact path on every boot.
     if systemd::is_booted() {
         findings.extend(std::env::current_exe().ok().map(|exe| check_program(&exe)));
+    } else if Path::new(OPENRC_RUNNING).exists() && !Path::new(OPENRC_BOOT_LINK).exists() {
+        let detail =
+            "OpenRC will not start skep at boot: see 'Without systemd' in 'skep help install'";
+        findings.push(Finding::new("start at boot", Verdict::Warning, detail));
     }
     if with_ports {
         findings.extend(PORTS.map(check_port));
     }
     findings
 }
+
+/// Exists on a host that OpenRC has booted.
+const OPENRC_RUNNING: &str = "/run/openrc/softlevel";
+const OPENRC_BOOT_LINK: &str = "/etc/runlevels/default/skep";
 
 fn check_program(exe: &Path) -> Finding {
     let path = exe.display();
@@ -205,13 +213,13 @@ fn check_cgroups(findings: &mut Vec<Finding>) {
     findings.push(if detected.has("memory") {
         Finding::new("cgroup memory", Verdict::Passed, "")
     } else {
-        let advice = memory::advice(Path::new("/"));
-        Finding::new(
-            "cgroup memory",
-            Verdict::Warning,
-            format!("memory limits have no effect: {advice}"),
-        )
+        Finding::new("cgroup memory", Verdict::Warning, memory_warning())
     });
+}
+
+/// The warning for a kernel without the memory controller.
+pub(crate) fn memory_warning() -> String {
+    format!("memory limits have no effect: {}", memory::advice(Path::new("/")))
 }
 
 fn check_runc(findings: &mut Vec<Finding>) {
