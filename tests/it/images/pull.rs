@@ -378,6 +378,28 @@ fn pull_authenticates_with_tokens_and_passwords() {
 }
 
 #[test]
+fn login_requests_a_token_without_a_scope() {
+    for scope in ["", ",scope=\"repository:user/image:pull\""] {
+        let mock = MockRegistry::start(move |request, _| {
+            let authorization = request.headers.get("authorization").map_or("", String::as_str);
+            let host = &request.headers["host"];
+            let challenge = format!("Bearer realm=\"http://{host}/token\",service=\"own\"{scope}");
+            match (request.path.as_str(), authorization) {
+                ("/v2/", "Bearer tok") => MockResponse::new(200, b"{}"),
+                ("/v2/", _) => MockResponse::new(401, b"{}").header("WWW-Authenticate", &challenge),
+                ("/token?service=own", "Basic dXNlcjpzZWNyZXQ=") => {
+                    MockResponse::new(200, br#"{"token":"tok"}"#)
+                }
+                _ => MockResponse::new(403, b"{}"),
+            }
+        });
+        let dir = TempDir::new();
+        let login = Credentials::Basic { username: "user".into(), password: "secret".into() };
+        open(&dir.path("store")).check_login(&mock.address.to_string(), &login).unwrap();
+    }
+}
+
+#[test]
 fn pull_handles_missing_images_and_transient_errors() {
     let paths = image_paths("a", &[Tar::default().file("f", b"x").finish()]);
     let mock = MockRegistry::start(move |request, before| match paths.get(&request.path) {

@@ -53,11 +53,22 @@ pub(super) struct Request<'a> {
     pub(super) start: u64,
     /// The body of a POST.
     pub(super) form: Option<&'a str>,
+    /// The request needs a token for no repository. Google's token service refuses a scope that it
+    /// does not grant.
+    pub(super) is_login: bool,
 }
 
 impl<'a> Request<'a> {
     pub(super) fn get(operation: &'static str, url: &'a str) -> Self {
-        Self { operation, url, accept: "*/*", is_head: false, start: 0, form: None }
+        Self {
+            operation,
+            url,
+            accept: "*/*",
+            is_head: false,
+            start: 0,
+            form: None,
+            is_login: false,
+        }
     }
 
     pub(super) fn manifest(url: &'a str) -> Self {
@@ -212,7 +223,7 @@ impl<'a> Endpoint<'a> {
                 200 | 206 => return Ok(reply.response),
                 401 => {
                     let may_log_in = !logins.contains(&origin) && logins.len() < LOGINS_MAX;
-                    if !(may_log_in && self.log_in(client, &reply, sent.get(&origin))?) {
+                    if !(may_log_in && self.log_in(client, request, &reply, sent.get(&origin))?) {
                         let error = if is_own { self.denied() } else { self.forbidden(reply) };
                         return Err(error.into());
                     }
@@ -229,6 +240,7 @@ impl<'a> Endpoint<'a> {
     fn log_in(
         &self,
         client: &Client<'_>,
+        request: &Request<'_>,
         reply: &Reply,
         rejected: Option<&String>,
     ) -> Attempt<bool> {
@@ -246,9 +258,12 @@ impl<'a> Endpoint<'a> {
             }
             (Some(Challenge::Bearer { realm, service, scope }), _) => {
                 let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.path));
-                let service = service.map(|it| format!("service={}&", percent_encode(&it)));
-                let query =
-                    format!("{}scope={}", service.unwrap_or_default(), percent_encode(&scope));
+                let scope = Some(scope).filter(|_| !request.is_login);
+                let encode = |(key, value): (_, Option<String>)| {
+                    Some(format!("{key}={}", percent_encode(&value?)))
+                };
+                let pairs = [("service", service), ("scope", scope)].into_iter();
+                let query = pairs.filter_map(encode).collect::<Vec<_>>().join("&");
                 format!("Bearer {}", self.token(client, &realm, &query, credentials)?)
             }
             _ => return Ok(false),

@@ -76,16 +76,23 @@ pub struct RegistryConfig {
     pub limits: Limits,
 }
 
+/// The CA bundles of Debian and Alpine, of Fedora before and since release 44, and of openSUSE.
+const SYSTEM_CA_FILES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/ssl/ca-bundle.pem",
+];
+
 impl Default for RegistryConfig {
     fn default() -> Self {
-        let system = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
         Self {
             insecure: Vec::new(),
             mirrors: Vec::new(),
             certs_dirs: vec!["/etc/skep/certs.d".into(), "/etc/docker/certs.d".into()],
             proxy: None,
             ca_files: Vec::new(),
-            system_ca_files: system.iter().map(PathBuf::from).collect(),
+            system_ca_files: SYSTEM_CA_FILES.map(PathBuf::from).into(),
             parallel_max: 3,
             attempts_max: 5,
             backoff: Duration::from_secs(1),
@@ -139,7 +146,8 @@ impl<'a> Session<'a> {
 
     /// Only checks that the registry accepts the credentials.
     pub(super) fn check_login(&self) -> Result<()> {
-        self.registry.send(&Request::get("log in to", &self.registry.api_url()?)).map(drop)
+        let url = self.registry.api_url()?;
+        self.registry.send(&Request { is_login: true, ..Request::get("log in to", &url) }).map(drop)
     }
 
     /// Fetches the manifest or index for `reference` and verifies its digest. It always sends a
