@@ -83,7 +83,14 @@ impl<R: BufRead> Read for Zstd<R> {
 }
 
 fn zstd_error(code: usize) -> io::Error {
-    let text = format!("the zstd stream cannot be read: {}", zstd_safe::get_error_name(code));
+    let text = match zstd_safe::get_error_name(code) {
+        name if name.contains("too much memory") => format!(
+            "the zstd stream needs a window above the limit of {} MiB: compress it without \
+             --long or --ultra, or pipe it through 'zstd -dc --long=31'",
+            1 << (ZSTD_WINDOW_LOG_MAX - 20)
+        ),
+        name => format!("the zstd stream cannot be read: {name}"),
+    };
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
@@ -103,6 +110,15 @@ mod tests {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(bytes).unwrap();
         encoder.finish().unwrap()
+    }
+
+    #[test]
+    fn zstd_window_above_the_limit_is_refused_with_a_remedy() {
+        // A header without a content size, the window's exponent, and one empty last block.
+        let frame = |window_log: u8| [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3, 1, 0, 0];
+        assert_eq!(read(&frame(25)).unwrap(), b"");
+        let error = read(&frame(26)).unwrap_err().to_string();
+        assert!(error.contains("32 MiB") && error.contains("zstd -dc"), "{error}");
     }
 
     #[test]
