@@ -1,6 +1,7 @@
 //! Object ids in Docker's form: 128 random bits, shown as 25 digits of base 36.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -146,26 +147,68 @@ const fn mix(x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
+/// Four rounds of a Feistel network (Luby and Rackoff 1988). For each `key` this is a permutation
+/// of the numbers with `2 * half` bits.
+fn permute(bits: u128, half: u32, key: u32) -> u128 {
+    const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+    let mask = u64::MAX >> (u64::BITS - half);
+    let mut high = u64::try_from(bits >> half).unwrap_or(0);
+    let mut low = u64::try_from(bits & u128::from(mask)).unwrap_or(0);
+    let mut key = u64::from(key);
+    for _ in 0..4 {
+        key = mix(key.wrapping_add(GOLDEN));
+        (high, low) = (low, (high ^ mix(low.wrapping_add(key))) & mask);
+    }
+    u128::from(high) << half | u128::from(low)
+}
+
+/// The digits of a hexadecimal task ID, read in base 16.
+const HEX_BITS: u32 = 100;
+
+/// The first digit is `1` to `e`. With `f`, the ID could exceed 128 bits.
+const HEX_RANGE: Range<u128> = 1 << (HEX_BITS - 4)..15 << (HEX_BITS - 4);
+
+/// A task's ID is also its container's, and some Docker clients accept only hexadecimal ones. A
+/// hexadecimal ID is still a number in base 36, but has only the digits `0` to `f`.
 impl TaskId {
-    /// The ID of this task's `n`th successor. It is deterministic, so a disconnected worker and the
-    /// managers derive the same ID without communicating.
-    ///
-    /// Four rounds of a Feistel network (Luby and Rackoff 1988). For each `n` this is a permutation
-    /// of all IDs, so two tasks never share an `n`th successor. The formula must not change: the
+    /// The feature level from which new tasks have hexadecimal IDs. Older releases would derive
+    /// other successors from them.
+    pub const HEXADECIMAL_LEVEL: u32 = 10;
+
+    /// A hexadecimal ID from 128 random bits.
+    #[must_use]
+    pub fn hexadecimal(bits: u128) -> Self {
+        let divisor = u128::MAX / (HEX_RANGE.end - HEX_RANGE.start) + 1;
+        Self::from_hex(HEX_RANGE.start + bits / divisor)
+    }
+
+    fn from_hex(value: u128) -> Self {
+        let digits = (0..HEX_BITS).step_by(4).rev().map(|shift| (value >> shift) & 0xf);
+        Self::new(digits.fold(0, |id, digit| id * 36 + digit))
+    }
+
+    fn to_hex(self) -> Option<u128> {
+        let digits = self.0.digits();
+        let value = u128::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?;
+        HEX_RANGE.contains(&value).then_some(value)
+    }
+
+    /// The ID of this task's `n`th successor, which is hexadecimal if this ID is. It is
+    /// deterministic, so a disconnected worker and the managers derive the same ID without
+    /// communicating. Two tasks never share an `n`th successor. The formula must not change: the
     /// Raft log depends on it.
     #[must_use]
     pub fn successor(self, n: u32) -> Self {
-        const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
-        const HALF: u32 = u64::BITS;
-        let bits = self.0.0;
-        let mut high = u64::try_from(bits >> HALF).unwrap_or(0);
-        let mut low = u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
-        let mut key = u64::from(n);
-        for _ in 0..4 {
-            key = mix(key.wrapping_add(GOLDEN));
-            (high, low) = (low, high ^ mix(low.wrapping_add(key)));
+        let Some(mut value) = self.to_hex() else {
+            return Self::new(permute(self.0.0, u64::BITS, n));
+        };
+        // Cycle walking restricts the permutation to the range.
+        loop {
+            value = permute(value, HEX_BITS / 2, n);
+            if HEX_RANGE.contains(&value) {
+                return Self::from_hex(value);
+            }
         }
-        Self::new(u128::from(high) << HALF | u128::from(low))
     }
 }
 
@@ -188,6 +231,20 @@ mod tests {
         for text in ["", "abc", "zzzzzzzzzzzzzzzzzzzzzzzzz", "ABCDEFGHIJKLMNOPQRSTUVWXY"] {
             assert_eq!(text.parse::<Id>(), Err(BadId), "{text}");
         }
+    }
+
+    #[test]
+    fn hexadecimal_ids_have_distinct_hexadecimal_successors() {
+        let bits = (0..200).map(|n| u128::MAX / 199 * n).chain([u128::MAX - (1 << 64)]);
+        let ids = bits.map(TaskId::hexadecimal);
+        let all: crate::base::collections::BTreeSet<String> = ids
+            .flat_map(|id| [id, id.successor(0), id.successor(1), id.successor(0).successor(0)])
+            .map(|id| id.to_string())
+            .collect();
+        assert_eq!(all.len(), 201 * 4);
+        assert!(all.iter().all(|id| id.bytes().all(|it| it.is_ascii_hexdigit())), "{all:?}");
+        let successor = TaskId::hexadecimal(0).successor(1);
+        assert_eq!(successor.to_string(), "62b58a13df7266ec6fbaf937d");
     }
 
     #[test]

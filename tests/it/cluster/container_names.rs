@@ -171,3 +171,19 @@ fn a_manager_starts_and_restarts_a_single_replica() {
     docker.ok(&["start", "app-far-1"]);
     assert_eq!(inspect(manager, "app-far-1", ".State.Status"), "running");
 }
+
+#[test]
+fn container_ids_are_hexadecimal_also_after_a_restart() {
+    let cluster = start(&[]);
+    run(&cluster, UP, "\n  job: {<<: *base, command: [sleep, '1'], restart: always}");
+    let node = &cluster.nodes[0];
+    let ids = node.wait("the container has restarted", || {
+        Some(node.ok(&["service", "ps", "-q", "--no-trunc", "app_job"]))
+            .filter(|ids| ids.lines().count() > 1)
+    });
+    let listed = node.ok(&["ps", "-aq", "--no-trunc"]);
+    assert!(!listed.is_empty());
+    for id in ids.lines().chain(listed.lines()) {
+        assert!(id.len() >= 12 && id.bytes().all(|it| it.is_ascii_hexdigit()), "{id}");
+    }
+}

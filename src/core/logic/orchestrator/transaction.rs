@@ -296,7 +296,11 @@ impl<'a> Transaction<'a> {
 
     /// Builds a task without inserting it.
     pub(super) fn new_task(&mut self, key: SlotKey, desired: TaskState, delay: Span) -> Task {
-        let id = TaskId::new(self.rng.next_u128());
+        let level = self.store.cluster().map_or(BASE_LEVEL, |cluster| cluster.feature_level);
+        let id = match self.rng.next_u128() {
+            bits if level >= TaskId::HEXADECIMAL_LEVEL => TaskId::hexadecimal(bits),
+            bits => TaskId::new(bits),
+        };
         let (wall, service) = (self.now.wall, self.service());
         let (slot, node) = match key {
             SlotKey::Slot(slot) => (slot, None),
