@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -93,11 +94,14 @@ impl DemoHosts {
         self.data_dir().join(node.to_string())
     }
 
+    fn all_netns(&self) -> impl Iterator<Item = PathBuf> {
+        (1..=HOST_COUNT).map(|node| self.netns(node)).chain([self.switch()])
+    }
+
     /// Creates the namespaces and veth pairs and starts the daemons, outside any swarm.
     pub(super) fn create(&self) -> Result<()> {
-        let paths = (1..=HOST_COUNT).map(|node| self.netns(node));
-        let paths = paths.chain([self.switch(), self.run_root(), self.data_dir()]);
-        if let Some(existing) = paths.into_iter().find(|path| path.exists()) {
+        let mut paths = self.all_netns().chain([self.run_root(), self.data_dir()]);
+        if let Some(existing) = paths.find(|path| path.symlink_metadata().is_ok()) {
             let reason = format!(
                 "{} already exists (remove an earlier demo: skep demo --name {} --clean)",
                 existing.display(),
@@ -108,6 +112,12 @@ impl DemoHosts {
         for directory in [Path::new(NETNS_DIR), &self.run_root(), &self.data_dir()] {
             fs::create_dir_all(directory)
                 .map_err(context(format!("create {}", directory.display())))?;
+        }
+        // The namespaces are mounted on the targets of these links. The machine's first
+        // `ip netns add` mounts over `NETNS_DIR`, and a mount hidden there could not be removed.
+        for (index, link) in self.all_netns().enumerate() {
+            symlink(self.run_root().join(format!("netns{index}")), &link)
+                .map_err(context(format!("create {}", link.display())))?;
         }
         in_netns(&self.switch(), || {
             loopback_up()?;
@@ -235,12 +245,12 @@ impl DemoHosts {
                 self.stop_daemon(node, Signal::SIGTERM)?;
             }
         }
-        for node in 1..=HOST_COUNT {
-            let netns = self.netns(node);
-            unpin(&netns).map_err(context(format!("remove {}", netns.display())))?;
+        for netns in self.all_netns() {
+            let operation = format!("remove {}", netns.display());
+            unpin(&netns).map_err(context(operation.clone()))?;
+            // An interrupted start leaves a link without a target.
+            ignore_not_found(fs::remove_file(&netns)).map_err(context(operation))?;
         }
-        let switch = self.switch();
-        unpin(&switch).map_err(context(format!("remove {}", switch.display())))?;
         for directory in [self.run_root(), self.data_dir()] {
             ignore_not_found(fs::remove_dir_all(&directory))
                 .map_err(context(format!("remove {}", directory.display())))?;

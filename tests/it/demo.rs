@@ -29,7 +29,7 @@ impl Drop for CleanupGuard {
 #[test]
 fn demo_completes_and_cleans_up() {
     let name = format!("skdt{}", std::process::id());
-    let guard = CleanupGuard(name.clone());
+    let _guard = CleanupGuard(name.clone());
     let (succeeded, stdout, error) = demo(&name, false);
     assert!(succeeded, "{stdout}\n{error}");
     for part in [
@@ -47,10 +47,14 @@ fn demo_completes_and_cleans_up() {
     }
     let (rerun_succeeded, _, error) = demo(&name, false);
     assert!(!rerun_succeeded && error.contains("already exists"), "{error}");
-    drop(guard);
+    // `ip netns add` makes this mount when it first runs on a machine.
+    let script = "ip netns exec $1-switch ip link show p1 && \
+                  mount --rbind /run/netns /run/netns && exec \"$0\" demo --name $1 --clean";
+    let args = ["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_skep"), &name];
+    crate::node::run_checked(Command::new("unshare").args(args));
     for path in [format!("/run/{name}"), format!("/var/lib/{name}"), format!("/run/netns/{name}-1")]
     {
-        assert!(!Path::new(&path).exists(), "{path} was not removed");
+        assert!(Path::new(&path).symlink_metadata().is_err(), "{path} was not removed");
     }
     let (succeeded, _, error) = demo("no/such name", true);
     assert!(!succeeded && error.contains("use at most 20"), "{error}");
