@@ -81,7 +81,12 @@ test("shows the age of a standby", async () => {
   await create("wiki", ...placement, "shop/api:1");
   await see(page, ".service", /wiki.*1\/1 running/);
   await skep("volume", "standby", "add", "--node", "pi3", "--interval", "1s", "--max-age", "2s", "notes");
-  await see(page, ".row", /Currentnotespi1 → pi3\d+ s old/);
+  await see(page, ".volume", /noteson pi1Used by wiki · standby on pi3: \d+ s old/);
+});
+
+test("shows the holder of the floating IP", async () => {
+  await skep("update", "--floating-ip", "10.9.1.200");
+  await see(page, "#nodes h2", /pi[123] holds the floating IP 10.9.1.200/);
 });
 
 test("a lost node shows within a second of being marked Down", async (t) => {

@@ -48,6 +48,8 @@ export class Mock {
     DesiredState: "running",
     Status: { State: "running", Timestamp: minutesAgo(index + 5) },
   }));
+  storage = { Volumes: [], Standbys: [] };
+  floatingIp = { address: "", holder: "" };
   /** The IDs of the nodes whose usage requests get no response. */
   hanging = new Set();
   hangingRequests = 0;
@@ -83,6 +85,9 @@ export class Mock {
     else if (node) send(this.usage(node));
     else if (url === "/nodes") send(this.nodes);
     else if (url === "/services?status=true") send(this.services);
+    else if (url === "/skep/volumes") send(this.storage);
+    else if (url === "/swarm") send({ Spec: { FloatingIP: this.floatingIp.address } });
+    else if (url === "/info?floatingIpHolder=1") send({ Swarm: { FloatingIPHolder: this.floatingIp.holder } });
     else if (url === "/tasks") send(this.tasks);
     else if (url.includes("_up-to-date")) send(this.tasks.filter((task) => task.Slot <= 4));
     else if (url.startsWith("/events?")) this.hold(response, this.eventStreams);

@@ -112,6 +112,48 @@ test("a lost node shows within a second while its usage request hangs", async (t
   await see(page, ".event", "pi45 is down");
 });
 
+test("a dead node is listed above the services that it broke", async () => {
+  const status = mock.services[2].ServiceStatus;
+  [status.RunningTasks, mock.services[49].ServiceStatus.RunningTasks] = [0, 0];
+  await see(page, ".problem", /Downci_mail/);
+  assert.deepEqual((await texts(".problem .name")).slice(0, 2), ["pi45", "ci_mail"]);
+  [status.RunningTasks, mock.services[49].ServiceStatus.RunningTasks] = [10, 9];
+});
+
+test("shows where each volume is, and the age of its standby", async () => {
+  const copy = (Name, index, more) => {
+    const { ID, Description, Status } = mock.nodes[index];
+    return { Name, NodeID: ID, NodeName: Description.Hostname, NodeState: Status.State, ...more };
+  };
+  const standby = { ID: "s", Name: "shop_data", Data: ["shop_data"], HolderID: "node1", NodeName: "pi3" };
+  mock.storage = {
+    Volumes: [
+      copy("shop_data", 1, { Claimed: true, Services: ["shop_db"] }),
+      copy("shop_data", 7),
+      copy("wiki", 44, { Claimed: true, Services: ["home_db"] }),
+    ],
+    Binds: [copy("/srv/media", 0, { Claimed: true, Services: ["media_web"] })],
+    Standbys: [{ ...standby, State: "current", Age: 42e9 }],
+  };
+  await see(page, ".volume", "shop_data");
+  assert.deepEqual(await texts(".volume"), [
+    "Unavailablewikion pi45Used by home_db · no standby",
+    "Claimed/srv/mediaon pi1Used by media_web · no standby",
+    `Claimedshop_dataon pi2${MARKUP}Used by shop_db · standby on pi3: 42 s old`,
+    "Unusedshop_dataon pi8",
+  ]);
+  await screenshots(page, "volumes");
+});
+
+test("shows the holder of the floating IP", async () => {
+  assert.doesNotMatch(await page.textContent("#nodes h2"), /floating/);
+  mock.floatingIp = { address: "192.0.2.200", holder: "pi9 (192.0.2.9)" };
+  await see(page, "#nodes h2", "pi9 holds the floating IP 192.0.2.200");
+  await screenshots(page, "floating-ip");
+  mock.floatingIp.holder = "";
+  await see(page, "#nodes h2", "no node holds the floating IP 192.0.2.200");
+});
+
 test("the keyboard filters, opens and closes", async () => {
   await page.keyboard.press("/");
   await page.keyboard.type("SHOP_web");

@@ -9,7 +9,7 @@ macro_rules! asset {
 }
 
 /// Name, content type and content. `types.js` holds only JSDoc types, which browsers never load.
-static ASSETS: [(&str, &str, Embedded); 12] = [
+static ASSETS: [(&str, &str, Embedded); 13] = [
     asset!("index.html", "text/html"),
     asset!("style.css", "text/css"),
     asset!("icon.svg", "image/svg+xml"),
@@ -20,6 +20,7 @@ static ASSETS: [(&str, &str, Embedded); 12] = [
     asset!("logs.js", "text/javascript"),
     asset!("main.js", "text/javascript"),
     asset!("overview.js", "text/javascript"),
+    asset!("storage.js", "text/javascript"),
     asset!("stream.js", "text/javascript"),
     asset!("widgets.js", "text/javascript"),
 ];

@@ -1,8 +1,8 @@
 //! Keeps the feed up to date while a page is open.
 //!
-//! Nodes, services, usage and events each have a thread, so that a slow request for one delays none
-//! of the others. An event triggers a poll at once. The regular polls catch changes that have no
-//! event, such as the reason why a task is pending.
+//! Each kind of resource has a thread, so that a slow request for one delays none of the others. An
+//! event triggers a poll at once. The regular polls catch changes that have no event, such as the
+//! reason why a task is pending.
 
 use std::io;
 use std::sync::Arc;
@@ -19,10 +19,15 @@ use crate::cli::client::query::Filters;
 use crate::cli::error::CliError;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
-use crate::model::engine::standby::Standby;
+use crate::model::engine::swarm::Swarm;
+use crate::model::engine::system::Info;
 use crate::model::engine::task::Task;
+use crate::model::engine::volume::ClusterVolumeList;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Longer, because the daemon finds the holder with an ARP probe.
+const FLOATING_IP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Minimum time between two polls of a resource, however many events arrive.
 const POLL_PAUSE: Duration = Duration::from_millis(200);
@@ -47,8 +52,14 @@ pub(super) struct Poller {
 impl Poller {
     pub(super) fn start(client: &Client) -> io::Result<Self> {
         let poller = Self { feed: Arc::default() };
-        let threads: [fn(&Client, &Feed); 5] =
-            [poll_nodes, poll_services, poll_standbys, usage::poll, events::follow];
+        let threads: [fn(&Client, &Feed); 6] = [
+            poll_nodes,
+            poll_services,
+            poll_volumes,
+            poll_floating_ip,
+            usage::poll,
+            events::follow,
+        ];
         for run in threads {
             let (client, feed) = (client.clone(), Arc::clone(&poller.feed));
             thread::Builder::new().spawn(move || run(&client, &feed))?;
@@ -86,14 +97,32 @@ fn poll_services(client: &Client, feed: &Feed) {
     }
 }
 
-/// The other polls report an outage. An older daemon has no standbys.
-fn poll_standbys(client: &Client, feed: &Feed) {
+/// The other polls report an outage.
+fn poll_volumes(client: &Client, feed: &Feed) {
     while feed.is_open() {
-        if let Ok(all) = client.get_within::<Vec<Standby>>("/skep/standbys", TIMEOUT_SECS) {
-            feed.publish("standbys", &all.iter().map(summary::standby).collect());
+        if let Ok(list) = client.get_within::<ClusterVolumeList>("/skep/volumes", TIMEOUT_SECS) {
+            feed.publish("storage", &summary::storage(&list));
         }
         feed.sleep(POLL_INTERVAL);
     }
+}
+
+fn poll_floating_ip(client: &Client, feed: &Feed) {
+    while feed.is_open() {
+        if let Ok(floating_ip) = fetch_floating_ip(client) {
+            feed.publish("floatingIp", &floating_ip);
+        }
+        feed.sleep(FLOATING_IP_INTERVAL);
+    }
+}
+
+fn fetch_floating_ip(client: &Client) -> Result<Value, CliError> {
+    let swarm: Swarm = client.get_within("/swarm", TIMEOUT_SECS)?;
+    let Some(address) = swarm.spec.floating_ip.filter(|it| !it.is_empty()) else {
+        return Ok(Value::Null);
+    };
+    let info: Info = client.get_within("/info?floatingIpHolder=1", TIMEOUT_SECS)?;
+    Ok(summary::floating_ip(&address, &info.swarm.floating_ip_holder))
 }
 
 fn fetch_workload(client: &Client) -> Result<Value, CliError> {

@@ -1,4 +1,4 @@
-//! Copies the fields of nodes, services and tasks that the page shows.
+//! Copies the fields of nodes, services, tasks and volumes that the page shows.
 //!
 //! **Invariant:** this is an allowlist. It has no environment, command, mount, label, secret or
 //! config, because any of them may contain credentials.
@@ -17,6 +17,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::standby::Standby;
 use crate::model::engine::task::{Task, TaskSpec};
+use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::image::reference::strip_digest;
 
 /// Maximum number of stopped tasks per slot. Older ones are omitted.
@@ -45,9 +46,39 @@ fn node(node: &Node) -> Value {
     })
 }
 
-pub(super) fn standby(standby: &Standby) -> Value {
+/// `holder` is `NAME (ADDRESS)`, an address, or empty. The page finds the node by its address.
+pub(super) fn floating_ip(address: &str, holder: &str) -> Value {
+    let holder = holder.rsplit('(').next().unwrap_or_default().trim_end_matches(')');
+    json!({ "address": address, "holder": holder })
+}
+
+/// The copies of named volumes and claimed bind sources, and their standbys.
+pub(super) fn storage(list: &ClusterVolumeList) -> Value {
+    json!({
+        "volumes": list.volumes.iter().chain(&list.binds).map(volume).collect::<Value>(),
+        "standbys": list.standbys.iter().map(standby).collect::<Value>(),
+    })
+}
+
+fn volume(copy: &ClusterVolume) -> Value {
+    json!({
+        "name": copy.name,
+        "node": copy.node_id,
+        "nodeName": copy.node_label(),
+        "nodeState": copy.node_state,
+        "claimed": copy.claimed,
+        "remote": copy.remote,
+        "services": copy.services,
+        "movingTo": copy.moving_to,
+        "problem": ellipsis(&copy.problem, ERROR_CHARS_MAX),
+    })
+}
+
+fn standby(standby: &Standby) -> Value {
     json!({
         "id": standby.id,
+        "data": standby.data,
+        "holderId": standby.holder_id,
         "name": standby.name,
         "holder": standby.holder_name,
         "node": standby.node_name,

@@ -1,11 +1,12 @@
-// The main page: totals, problems, nodes, services and events.
+// The main page: totals, problems, nodes, services, volumes and events.
 
-/** @import { Cluster, Level, Node, Service, Task } from "./cluster.js" */
+/** @import { Cluster, Health, Level, Node, Service, Task } from "./cluster.js" */
 /** @import { Child } from "./dom.js" */
-/** @import { ClusterEvent, Standby, State } from "./types.js" */
+/** @import { ClusterEvent, FloatingIp, Standby, State, Volume } from "./types.js" */
 import { hasProblem, problemsFirst, sum, totalCpu, totalUsage } from "./cluster.js";
 import { h } from "./dom.js";
-import { ago, bytes, capitalize, clock, dotted, duration, matches, percent, plural } from "./format.js";
+import { ago, bytes, capitalize, clock, dotted, matches, percent, plural } from "./format.js";
+import { describeVolumes, standbyRow, volumeRow } from "./storage.js";
 import { badge, bar, chart, collapse, link, nodeMeters, progress, temperature, usageBar } from "./widgets.js";
 
 /** Number of tasks on a node's card. Its details list all of them. */
@@ -27,7 +28,7 @@ const UPDATE_EVENTS = {
  * @param {number[]} cpuHistory
  * @param {string} query
  */
-export function overview(cluster, { events = [], standbys = [] }, cpuHistory, query) {
+export function overview(cluster, { events = [], storage, floatingIp }, cpuHistory, query) {
   /** @param {Task} task */
   const taskMatches = (task) => matches(query, task.name, task.id, task.image, task.nodeName, task.label, task.reason);
   /** @param {Node} node */
@@ -45,15 +46,18 @@ export function overview(cluster, { events = [], standbys = [] }, cpuHistory, qu
   const described = events
     .map((event) => describeEvent(event, cluster))
     .filter((event) => matches(query, event.subject, event.text));
-  const copies = standbys.filter((it) => matches(query, it.name, it.holder, it.node, it.state, it.warning));
-  const failing = copies.filter((it) => it.warning);
+  const volumes = describeVolumes(storage).filter((it) => matches(query, it.name, it.nodeName, it.label, it.reason));
+  const failing = (storage?.standbys ?? []).filter(
+    (it) => it.warning && matches(query, it.name, it.holder, it.node, it.state, it.warning),
+  );
+  const grid = nodeGrid(nodes, query, floatingIp ? describeFloatingIp(floatingIp, cluster) : "");
   return [
     totals(cluster, cpuHistory),
     problemList(nodes, services, failing),
     h(
       "div.columns",
       {},
-      h("div", {}, nodeGrid(nodes, query), serviceList(services, query), standbyList(copies)),
+      h("div", {}, grid, serviceList(services, query), volumeList(volumes)),
       eventList(described, query),
     ),
   ];
@@ -124,7 +128,12 @@ function totals(cluster, cpuHistory) {
  * @param {Standby[]} standbys
  */
 function problemList(nodes, services, standbys) {
-  const problems = [...[...nodes, ...services].filter(hasProblem).sort(problemsFirst), ...standbys];
+  // A node that is down is the cause of other problems.
+  const isDown = (/** @type {Node | Service} */ it) => Number("role" in it && it.state === "down");
+  const sorted = [...nodes, ...services]
+    .filter(hasProblem)
+    .sort((a, b) => isDown(b) - isDown(a) || problemsFirst(a, b));
+  const problems = [...sorted, ...standbys];
   if (problems.length === 0) return null;
   const [shown, more] = collapse("problems", problems, 5);
   const rows = shown.map((it) => {
@@ -137,13 +146,23 @@ function problemList(nodes, services, standbys) {
 }
 
 /**
+ * @param {FloatingIp} floatingIp
+ * @param {Cluster} cluster
+ */
+function describeFloatingIp({ address, holder }, cluster) {
+  const name = [...cluster.nodes.values()].find((node) => node.address === holder)?.name ?? holder;
+  return holder ? `${name} holds the floating IP ${address}` : `no node holds the floating IP ${address}`;
+}
+
+/**
  * @param {Node[]} nodes
  * @param {string} query
+ * @param {string} note
  */
-function nodeGrid(nodes, query) {
+function nodeGrid(nodes, query, note) {
   const [shown, more] = collapse("nodes", nodes, 6);
   const grid = nodes.length > 0 ? h("ul.nodes", {}, shown.map(nodeCard)) : empty(query, "No nodes.");
-  return section("nodes", "Nodes", `${nodes.length}`, grid, more);
+  return section("nodes", "Nodes", dotted(`${nodes.length}`, note), grid, more);
 }
 
 /** @param {Node} node */
@@ -292,16 +311,9 @@ function eventList(events, query) {
   );
 }
 
-/** @param {Standby[]} standbys */
-function standbyList(standbys) {
-  if (standbys.length === 0) return null;
-  return section("standbys", "Standby copies", `${standbys.length}`, h("ul.card", {}, standbys.map(standbyRow)));
-}
-
-/** @param {Standby} standby */
-function standbyRow({ id, name, holder, node, state, age, warning }) {
-  const subject = h("span.subject", {}, h("span.name", {}, name), h("small", {}, `${holder} → ${node}`));
-  const reason = h("span.reason", {}, dotted(age === null ? "" : `${duration(age)} old`, warning));
-  const label = badge({ level: warning ? "warn" : "ok", label: capitalize(state) });
-  return h("li.row.problem", { key: id }, label, subject, reason);
+/** @param {(Volume & Health)[]} volumes */
+function volumeList(volumes) {
+  if (volumes.length === 0) return null;
+  const [shown, more] = collapse("volumes", volumes, 10);
+  return section("volumes", "Volumes", `${volumes.length}`, h("ul.card", {}, shown.map(volumeRow)), more);
 }

@@ -79,8 +79,24 @@
  */
 
 /**
+ * One node's copy of a named volume or a claimed bind source.
+ * @typedef {object} Volume
+ * @property {string} name
+ * @property {string} node
+ * @property {string} nodeName
+ * @property {string} nodeState
+ * @property {boolean} claimed Its services run only on this node.
+ * @property {boolean} remote The data is on a file server.
+ * @property {string[]} services
+ * @property {string} movingTo
+ * @property {string} problem
+ */
+
+/**
  * @typedef {object} Standby
  * @property {string} id
+ * @property {string[]} data The names of its volumes.
+ * @property {string} holderId
  * @property {string} name
  * @property {string} holder
  * @property {string} node
@@ -88,6 +104,8 @@
  * @property {number | null} age Seconds.
  * @property {string} warning
  */
+
+/** @typedef {{address: string, holder: string}} FloatingIp `holder` is a node's address, or empty. */
 
 /** @typedef {{condition: string, message: string}} Outage */
 
@@ -98,7 +116,8 @@
  * @property {{services: ServiceSummary[], tasks: TaskSummary[]}} [workload] Newest task first.
  * @property {Record<string, NodeUsage>} [usage] By node ID.
  * @property {Record<string, string[]>} [warnings] By node ID.
- * @property {Standby[]} [standbys]
+ * @property {{volumes: Volume[], standbys: Standby[]}} [storage]
+ * @property {FloatingIp | null} [floatingIp]
  * @property {ClusterEvent[]} [events] Newest first.
  * @property {Outage | null} [nodesError]
  * @property {Outage | null} [workloadError]
