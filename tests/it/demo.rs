@@ -48,7 +48,7 @@ fn demo_completes_and_cleans_up() {
     let (rerun_succeeded, _, error) = demo(&name, false);
     assert!(!rerun_succeeded && error.contains("already exists"), "{error}");
     // `ip netns add` makes this mount when it first runs on a machine.
-    let script = "ip netns exec $1-switch ip link show p1 && \
+    let script = "ip netns exec $1-switch ip link show lo && \
                   mount --rbind /run/netns /run/netns && exec \"$0\" demo --name $1 --clean";
     let args = ["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_skep"), &name];
     crate::node::run_checked(Command::new("unshare").args(args));
