@@ -6,6 +6,9 @@
 //!
 //! Damage can remove that block, and zeros read as an end marker. A backup therefore starts with a
 //! mark, which makes the checksum mandatory. Release 0.6.0 wrote the checksum but no mark.
+//!
+//! Directories may be nested 256 levels deep. Beyond about 100,000 files with several hard links,
+//! further links become copies.
 
 use std::fs::File;
 use std::io::{self, Chain, Cursor, Read, Write};

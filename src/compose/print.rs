@@ -1,4 +1,7 @@
 //! Prints a project as YAML or JSON that loads again to the same project.
+//!
+//! Unlike Compose's, the JSON includes `x-skep` in services, ports and volumes, and omits
+//! `label_file`.
 
 use std::mem::ManuallyDrop;
 

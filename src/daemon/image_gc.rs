@@ -3,6 +3,10 @@
 //! There is no timer. The image store calls the collector before and after a pull or load, and on
 //! the writing thread when a write would use the reserve. That write then continues, so even a load
 //! from a stream needs no second attempt.
+//!
+//! Without a manager's response within 12 seconds, the collector removes images only if a write
+//! would otherwise fail. The size of a load or of an unpacked layer is not known in advance, so it
+//! may remove every unused image and the write may still fail.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

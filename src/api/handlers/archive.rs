@@ -1,5 +1,8 @@
 //! `/containers/{name}/archive`: describes, downloads and uploads files of a running container on
 //! this node.
+//!
+//! A download or upload cannot reach `/proc`, `/sys` or more than 256 directory levels. An upload
+//! may be compressed with gzip or zstd, and does not write to a read-only root or mount.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};

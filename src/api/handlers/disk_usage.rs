@@ -1,4 +1,7 @@
 //! `GET /system/df`: the disk space of this node's images, containers and volumes.
+//!
+//! Unlike in Docker, older stopped containers do not keep their images from a prune. Those images
+//! still count as active here.
 
 use super::{container, volume};
 use crate::api::convert::{self, int};

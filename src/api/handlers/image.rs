@@ -1,5 +1,9 @@
 //! Image endpoints for this node: list, inspect, history, tag, pull, load, remove, prune and
 //! registry lookup.
+//!
+//! A prune without `-a` keeps the current and previous image of every service, if a manager
+//! responds. With `-a`, a node that has no task of the service removes them, unless they were
+//! loaded or built.
 
 use std::sync::Arc;
 use std::time::Instant;

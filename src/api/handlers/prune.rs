@@ -1,5 +1,9 @@
 //! The filters and the event that all prune endpoints share, and the endpoints for containers and
 //! the build cache.
+//!
+//! A container prune removes the files of stopped containers, and keeps their logs and exit codes.
+//! Docker's CLI leaves those files out of its total, because no container was deleted. As in
+//! Docker, several `label!` filters keep only the objects that have all of those labels.
 
 use jiff::Timestamp;
 

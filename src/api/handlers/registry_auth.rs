@@ -1,4 +1,8 @@
 //! Registry credentials: the `X-Registry-Auth` header, logins, and the cluster's stored credentials.
+//!
+//! The daemon verifies a login, so its `--insecure-registry` and `--registry-ca` apply. The
+//! services of one repository share a stored credential; other repositories of that registry can
+//! have their own.
 
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;

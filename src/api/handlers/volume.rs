@@ -1,4 +1,8 @@
 //! Volume endpoints for this node: list, inspect, create, remove, prune.
+//!
+//! A prune keeps the volumes of exited containers, and those that the current or previous spec of a
+//! service names, on all nodes and for all slots. The filter `dangling=true` follows the same rule.
+//! Both need a manager's response: without one, a prune removes nothing and reports the cause.
 
 use super::prune::{self, PruneFilter};
 use crate::api::errors::ApiError;

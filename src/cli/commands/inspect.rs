@@ -1,4 +1,7 @@
 //! `inspect`: finds objects by name or ID, whatever their type.
+//!
+//! For a task's ID, it prints the fields of both the container and the task, unless `--type` is
+//! set.
 
 use crate::cli::args::container::InspectAny;
 use crate::cli::client::{Client, encode};

@@ -1,4 +1,6 @@
 //! Merges a later file into an earlier one, and a service into the one that it extends.
+//!
+//! A `logging` section with another driver replaces the earlier one.
 
 use super::kind::Kind;
 use crate::base::collections::Entry;

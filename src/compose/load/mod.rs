@@ -8,6 +8,10 @@
 //!
 //! Every step continues after an error, so that one run reports all errors. A step must therefore
 //! accept values of any type. No diagnostic quotes a value, other than a name or a path.
+//!
+//! Files may be UTF-8 or UTF-16, with any line ending. Variables are substituted in values, not in
+//! keys. An including file can override what it includes. A network, volume, secret or config that
+//! no service uses is ignored with a warning.
 
 mod assemble;
 mod command;

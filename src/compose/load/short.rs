@@ -1,4 +1,6 @@
 //! Expands the short syntax of mounts, devices and other keys into their long syntax.
+//!
+//! Unlike in Compose, a source of one letter is a volume and not a Windows drive.
 
 use crate::compose::node::{Node, Value};
 

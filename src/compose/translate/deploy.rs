@@ -1,5 +1,8 @@
 //! Scheduling settings: the `deploy` section, and the service-level keys that duplicate it.
 //! Where both are given, `deploy` wins.
+//!
+//! `platform` becomes a constraint. A 64-bit node satisfies a 32-bit platform of its family, but
+//! prefers its own variant of the image.
 
 use super::field::Field;
 use crate::base::units::NANO_CPUS;

@@ -1,4 +1,9 @@
 //! `service:NAME` in `network_mode`, `pid` and `ipc`.
+//!
+//! `container:NAME` works for a `container_name` in the same file. Other services reach the group
+//! by the name of any of its services, so adding or removing a member restarts the owner. As in
+//! Compose, `up` and `restart` restart the members with their owner, unless they list it under
+//! `depends_on` without `restart: true`.
 
 use super::Scope;
 use super::field::Field;

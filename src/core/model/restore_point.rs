@@ -1,6 +1,9 @@
 //! The restore points of a standby copy, and the rule that thins them.
 //!
 //! Ages count from the newest point, so the history of an idle volume never changes.
+//!
+//! A point takes the space of the blocks that were overwritten or deleted after it, so each of the
+//! two points that outlast the size limit can grow to the size of the data.
 
 use std::ops::Range;
 

@@ -6,6 +6,10 @@
 //!
 //! A node also reports the IDs of the copies that the user removed or replaced. That is how the
 //! leader distinguishes a choice from a loss.
+//!
+//! The rule cannot detect an old disk image of the same generation. After a restore, an image with
+//! a higher generation than the managers know counts as current too. A node with an old image that
+//! cannot reach the leader restarts that image's tasks, and stops them once it reaches the leader.
 
 use serde::{Deserialize, Serialize};
 

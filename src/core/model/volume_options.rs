@@ -1,6 +1,9 @@
 //! Options of the local volume driver: `type`, `device` and `o`, the arguments of mount(8).
 //!
 //! `o` may contain a password, so no error quotes it.
+//!
+//! The option `size` and shared propagation are refused. Unlike Docker, skep also refuses a mount
+//! whose options differ from those of the existing volume.
 
 use super::service::Labels;
 

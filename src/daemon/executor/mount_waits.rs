@@ -1,6 +1,9 @@
 //! Wakes tasks that wait for a file system to be mounted.
 //!
 //! Each awaited mount point has one thread, which sleeps until the kernel's mount table changes.
+//!
+//! The wait has no time limit. After a reboot, a waiting task keeps the state Running and shows the
+//! wait as its error.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,10 @@
 //! Builds a task's network configuration: its addresses, `/etc/hosts` and `/etc/resolv.conf`.
+//!
+//! While the owner of a shared network is down, the network has only its loopback interface. The
+//! owner's next task gets the same addresses and a new `/etc/resolv.conf`, which only then follows
+//! a change of the node's name servers. With a kill switch, the first server in that file fails
+//! while the tunnel is down. The owner finds its VPN server through the next one, as the C library
+//! does; `dig` and `nslookup` need that server's address.
 
 use std::fs::File;
 use std::io::{self, Read as _};

@@ -3,6 +3,10 @@
 //!
 //! The blobs of every platform in the archive are stored, so that other nodes can fetch theirs.
 //! Only this node's platform is unpacked.
+//!
+//! Attestations are skipped. If no platform fits this node, the load warns and stores the image for
+//! the other nodes. Every file is verified by its digest, and no image is tagged unless all are
+//! valid.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -6,6 +6,10 @@
 //!
 //! **Invariant:** a damaged blob never arrives complete: its last block is sent only after its
 //! digest has been checked. The files that list the images come last.
+//!
+//! A name without a tag saves all tags of its repository, and an ID or digest saves the image
+//! unnamed. With `oci-archive:`, skopeo finds only OCI manifests by name, not those in Docker's
+//! format. `skep/hello` cannot be saved, because every node builds its own.
 
 use std::fs::File;
 use std::io::{self, Read, Write};

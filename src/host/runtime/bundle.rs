@@ -1,6 +1,10 @@
 //! Builds a container's OCI `config.json` from Docker's defaults and the service spec.
 //!
 //! The caller resolves everything that depends on the host or the image. No I/O.
+//!
+//! A privileged task has all capabilities, every device that exists when it is created, no system
+//! call filter, and write access to `/sys`, `/proc/sys` and its cgroups. `--shm-size` has no effect
+//! together with `--ipc host`.
 
 use std::path::Path;
 

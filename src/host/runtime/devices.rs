@@ -1,4 +1,6 @@
 //! Finds the device nodes that a container receives.
+//!
+//! A directory stands for the devices that it has when the task is created.
 
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;

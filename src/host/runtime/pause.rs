@@ -7,6 +7,8 @@
 //!
 //! A pause never prevents a container from stopping or starting. [`Pause::renew`] reports instead
 //! that the volume may have changed.
+//!
+//! A paused task's health checks are skipped, and an `exec` in it is refused after 3 s.
 
 use std::fs;
 use std::io::Write;

@@ -3,6 +3,8 @@
 //! A container is created before its restart delay, and a mount keeps its inode. Without this check,
 //! the container would start on a file that an editor has replaced since, or on a directory that the
 //! user has moved away to restore a backup.
+//!
+//! The check does not cover the device of a volume with `o=bind`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

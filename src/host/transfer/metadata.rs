@@ -1,4 +1,6 @@
 //! The metadata of a file as a transfer sends, compares and verifies it.
+//!
+//! Access times, `chattr` flags and SELinux labels are not kept.
 
 use std::fs::{self, File};
 use std::io;

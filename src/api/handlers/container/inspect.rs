@@ -1,4 +1,6 @@
 //! `GET /containers/{id}/json`.
+//!
+//! The health log has only the latest probe.
 
 use std::sync::Arc;
 

@@ -2,6 +2,8 @@
 //!
 //! An ID or a full task name means one task. Every other name means a slot, and so survives the
 //! replacement of its task.
+//!
+//! A name that matches several slots is an error that lists them.
 
 use std::sync::Arc;
 

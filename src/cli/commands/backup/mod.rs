@@ -1,4 +1,8 @@
 //! `backup` and `restore`. Encryption happens here, so the passphrase never leaves this process.
+//!
+//! The file has mode 0600, and never replaces a file that is not a backup. The name `-` means
+//! standard output or input. Without a quorum, the backup has what the manager knows to be
+//! committed.
 
 mod format;
 #[cfg(any(test, feature = "fuzzing"))]

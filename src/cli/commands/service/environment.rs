@@ -1,4 +1,8 @@
 //! Builds a container's environment from `--env` and `--env-file`.
+//!
+//! A file may be UTF-8 or UTF-16, and up to 16 MiB long. `#` starts a comment line, and a leading
+//! `export` is ignored. A value that is quoted, ends in white space or seems to have a comment gets
+//! a warning.
 
 use crate::base::collections::BTreeSet;
 use crate::cli::error::CliError;

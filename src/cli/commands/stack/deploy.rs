@@ -3,6 +3,9 @@
 //! **Invariant:** only images are written until the whole plan is valid. Each write brings the cluster
 //! closer to the file, and the next plan starts from the cluster's state, so running an interrupted
 //! deploy again completes it.
+//!
+//! A deploy fails if a `service update` or `service scale` changes one of its services while it
+//! runs.
 
 use super::load::{self, LoadOptions};
 use super::options::{DeployOptions, Goal};

@@ -3,6 +3,9 @@
 //! Their content cannot change. If a file differs from the stored object, the deploy creates the
 //! next version, `NAME.v2`, and services roll over to it. The daemon compares secrets, because a
 //! hash in a label would let anyone who can list secrets guess a weak password.
+//!
+//! A version is removed once not even a rollback needs it. Content from a Compose file may be
+//! empty.
 
 use super::cluster::stack_of;
 use super::remove::Removal;

@@ -1,4 +1,8 @@
 //! Plans each service: resolves its image and references, and has the daemon validate its spec.
+//!
+//! If a service becomes a job or stops being one, `compose up` creates it again once it has exited,
+//! with its mounts but without its logs. Data in an image's `VOLUME` prevents that. `stack deploy`
+//! needs a `service rm` first.
 
 use serde_json::Value;
 

@@ -1,4 +1,6 @@
 //! Adds the standbys that a file asks for. A deploy never removes one, because that deletes data.
+//!
+//! If the data itself is on the node that the file names, the standby goes to another node.
 
 use std::time::{Duration, Instant};
 

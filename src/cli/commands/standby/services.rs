@@ -1,4 +1,7 @@
 //! Waits for the services that a promotion or a restore has stopped.
+//!
+//! The wait lasts up to 30 s, and does not include health checks. It fails if a task has an error
+//! or a service is held, and warns of other delays.
 
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,11 @@
 //!
 //! **Invariant:** a plan never contains an image that a task of the node needs, that the current
 //! or previous spec of a service is known to refer to, or that was loaded and may be the last copy.
+//!
+//! A loaded image is a spare copy if a reachable node has it with the same platforms and tags. The
+//! node that loaded it keeps it, and among equal copies the node with the greatest ID. An image
+//! that arrived in the last 10 minutes and has not run yet stays, unless it was pulled and a write
+//! would otherwise fail.
 
 pub mod cluster;
 #[cfg(test)]

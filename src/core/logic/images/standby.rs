@@ -1,5 +1,9 @@
 //! Keeps each image in use on two nodes that may run its service, so that failover needs no
 //! registry.
+//!
+//! That covers replicated services and scheduled jobs with a digest. A node of another architecture
+//! gets its copy from the registry, without credentials. A copy that the user removes returns only
+//! after a later change of the services or nodes.
 
 use std::cmp::Reverse;
 

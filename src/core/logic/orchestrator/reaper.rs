@@ -1,4 +1,6 @@
 //! Prunes each slot's history of finished tasks.
+//!
+//! A scheduled job keeps all attempts of a run, even beyond the history limit.
 
 use super::jobs;
 use super::transaction::Transaction;

@@ -2,6 +2,11 @@
 //!
 //! **Invariant:** one write raises the job's iteration and marks all due times up to now as
 //! handled. So no leader repeats a due time, and any number of missed ones leads to one run.
+//!
+//! An update lets a running task continue, and its retries use the new spec. A run waits if no node
+//! can run it, and starts again on the new node if its volume moves. `compose run` is a separate
+//! job and may overlap a run. A manager that starts from an old disk image makes one run for the
+//! times that it does not remember. Between runs, a schedule causes no polling and no disk write.
 
 use super::transaction::Transaction;
 use super::{ServiceState, WakeTime, jobs};

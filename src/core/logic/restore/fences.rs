@@ -7,6 +7,9 @@
 //!
 //! The log keeps growing while a node is away, so a sole manager stores that limit for each absent
 //! node. A later leader then still recognizes the node as ahead.
+//!
+//! A sole manager can mistake itself for an old image if a node returns while the manager's disk is
+//! full, and the manager restarts before it has space. It then holds services without need.
 
 use serde::{Deserialize, Serialize};
 

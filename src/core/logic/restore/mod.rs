@@ -12,6 +12,17 @@
 //!
 //! **Invariant:** no task is created from a spec that a node reported, and no secret is delivered
 //! for one, until the user has updated the service.
+//!
+//! Limits:
+//! - The leader reads each node once. If a worker later starts from a disk image that is newer than
+//!   the backup, its services may not be held.
+//! - A held service publishes the ports of its old definition, and a move of its volume waits.
+//! - A restore marks an unfinished move as failed, and removes no copy. A forced cluster can
+//!   instead resume a move that the user had undone. If the source then starts from a disk image
+//!   made during that move, the move removes its copy, even if the user had removed the target's.
+//! - On an old disk image that is not detected yet, a deploy may create an empty volume although an
+//!   absent node has the data.
+//! - Workers follow the restore with the latest time.
 
 mod fences;
 mod merge;

@@ -1,4 +1,9 @@
 //! Schedules the rounds of one standby, and derives from them what the store has to record.
+//!
+//! The standby fetches the services' images after a round, and the next round waits for that. An
+//! image update proceeds without its restore point if rounds are failing, and may do so just after
+//! a leader change. An old disk image on the standby is noticed only if this leader has copied a
+//! change since.
 
 use super::Context;
 use super::io::Action;

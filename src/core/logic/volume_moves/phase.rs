@@ -1,4 +1,9 @@
 //! Runs one phase of one move: the order of its operations, its retries and its time limits.
+//!
+//! A move fails if the target's disk is full, if the target cannot fetch the image, if the task has
+//! not stopped 60 s after its grace period, or if a node that it still needs is removed. A full
+//! disk on the source does not stop it. If the source fails after the switch, its copy is removed
+//! later.
 
 use super::io::{Action, Failure, Operation, Output, Progress, Ticket};
 use super::{Step, can_abort_source, next_step, required_images, retry_limit};

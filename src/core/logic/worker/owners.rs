@@ -1,5 +1,9 @@
 //! Orders the tasks that share namespaces or addresses. The node does this itself, because it also
 //! starts tasks without a manager.
+//!
+//! Without a kill switch, members start after the first result of the owner's health check, and the
+//! owner's firewall rules stay through its restarts. With one, only the rules of iptables-legacy
+//! stay.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! Reads HTTP responses: bounded bodies, error messages, and whether a failure is worth a retry.
+//!
+//! A request is tried five times after a timeout or the status 408, 429, 500, 502, 503 or 504.
 
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};

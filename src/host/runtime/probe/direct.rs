@@ -1,4 +1,8 @@
 //! Runs a probe through `skep shim probe`, which enters the container without runc.
+//!
+//! That needs Linux 5.12 and, for a container with a seccomp filter, ptrace and a kernel with
+//! `CONFIG_CHECKPOINT_RESTORE`. Otherwise the daemon logs once for each task why it uses `runc
+//! exec`.
 
 use std::io::{self, IoSlice, Write};
 use std::net::Shutdown;

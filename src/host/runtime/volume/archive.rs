@@ -2,6 +2,9 @@
 //!
 //! An import extracts into a temporary directory, which the next startup deletes after a crash. It
 //! syncs that directory and then publishes it with one rename.
+//!
+//! The volume's own labels are not archived. An import refuses a volume whose directory is a
+//! symbolic link or on another file system.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -9,6 +9,11 @@
 //! The claims are outside `volumes`, so that they outlive the loss of that directory. The leader
 //! sends them again in each session. Until then, a node whose file is damaged takes every volume and
 //! bind source for a claimed one, and creates none.
+//!
+//! Data that disappears together with `node/claims` goes unnoticed until the node reaches the
+//! leader. A bind source that the node has created again by then stays in use. Otherwise a claimed
+//! bind source that has disappeared is not created, and its task starts within a minute of its
+//! return.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

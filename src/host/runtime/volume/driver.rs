@@ -1,4 +1,7 @@
 //! Turns the options of the local driver into a mount(2) call.
+//!
+//! No mount helper runs, so its options do not work. The server's name may be a `.local` name. A
+//! task retries an unreachable server for 30 s before its restart policy applies.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};

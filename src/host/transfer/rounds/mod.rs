@@ -7,6 +7,12 @@
 //!
 //! `exchange` carries a round to another node, `apply` writes it there, and `undo` makes that
 //! reversible.
+//!
+//! Blocks have 16 KiB. Linux reports which files have changed, but not where, so a pause grows with
+//! the size of the recently written files. A renamed file is sent again. An idle volume causes no
+//! pause and no disk write. A file that differs although it was not modified is reported as
+//! damaged. Damage looks like a write in a file that keeps changing, and in the first round after a
+//! clock step.
 
 mod apply;
 mod blocks;

@@ -2,6 +2,9 @@
 //!
 //! An archive from a container is not trusted. Each of its paths must start with the requested
 //! name, and extraction follows no symbolic link.
+//!
+//! Modes, times, hard links, ACLs and `user.*` attributes are kept. Without `-a`, a copy from a
+//! container loses set-ID bits, capabilities and devices.
 
 mod paths;
 

@@ -2,6 +2,9 @@
 //!
 //! A loaded image carries the builder's image IDs in a label. If a build returns the same IDs,
 //! nothing is exported or sent.
+//!
+//! skep also sets the image's date, so its ID differs from the builder's. No registry is asked for
+//! an image that is named `PROJECT-SERVICE` because its service has no `image`.
 
 mod builder;
 mod cache_keys;

@@ -1,4 +1,8 @@
 //! `compose run`: deploys a job beside the service, attaches to it (`shim::attach`), and removes it.
+//!
+//! The job gets new anonymous volumes. If the connection breaks or a daemon restarts, the program
+//! reads the end of its input, and its writes fail. A task that has no client, as after a reboot,
+//! exits with status 125 within a minute. `run -d` does not wait for the program's start.
 
 use std::time::{Duration, Instant};
 

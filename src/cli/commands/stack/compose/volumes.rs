@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** a bind, an external volume, and a volume of another project or of a service that
 //! remains or is not selected are never removed.
+//!
+//! With `-p` alone, the command refuses if it cannot read the file in the working directory,
+//! because that file may declare a volume as external.
 
 use std::time::{Duration, Instant};
 

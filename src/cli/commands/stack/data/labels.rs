@@ -2,6 +2,9 @@
 //!
 //! The result depends on the file, and on whether a path is a socket, a device, on all nodes or on a
 //! network file system. A path that a service already claims is not examined again.
+//!
+//! A bind that overlaps a claimed one is claimed too, even if it is read-only. A tmpfs volume
+//! groups services with one replica, but not several replicas.
 
 use super::sources::{
     self, constraints, has_label, has_one_copy, host_path, is_relative, task_count,

@@ -1,5 +1,8 @@
 //! Refuses changes that endanger the data of a service that is no longer in the file: a second
 //! writer beside it, and a rename that leaves its data behind.
+//!
+//! After `stack rm`, a service with a new name is a new service. One with its old name gets the
+//! data of its mounts, even if it last ran without them.
 
 use super::Input;
 use super::sources::{

@@ -1,4 +1,7 @@
 //! Reports mounts that will not have the data that the user expects.
+//!
+//! A missing directory of a short-syntax bind is created unless its name ends in `.sock`, so the
+//! deploy warns if the name looks like that of a file.
 
 use std::path::Path;
 

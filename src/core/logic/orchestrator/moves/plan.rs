@@ -1,6 +1,9 @@
 //! Decides which volumes must move together, and which node may receive them.
 //!
 //! Errors are messages for the user.
+//!
+//! Moves from one node run one after another. A volume of which each node has its own copy, as with
+//! a global service, cannot move. A standby's node is refused as the target.
 
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;

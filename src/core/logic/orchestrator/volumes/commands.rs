@@ -1,4 +1,8 @@
 //! Changes claims at the user's request. Errors are messages for the user.
+//!
+//! A release with a chosen node claims that copy at once, also for a service without tasks. The
+//! user must choose a node if the data has a standby, or if another node has content at a bind's
+//! path.
 
 use super::{
     add_claim, claimable_data, copies, highest_generation, identity, is_available, is_remote,

@@ -3,6 +3,9 @@
 //! The leader does not read images. A node creates such a volume for the slot's first task and
 //! reports it ([`crate::model::local_data`]). The leader then adds the mount to the slot's tasks,
 //! but not to the service's spec, and from there on it is claimed like any named volume.
+//!
+//! When a service scales down to one replica, that replica keeps what it has at these paths, unless
+//! it has `on-disconnect=stop` or the same deploy replaces it. The user is warned of both.
 
 use super::has_started;
 use crate::base::id::TaskId;

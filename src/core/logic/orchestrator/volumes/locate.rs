@@ -5,6 +5,11 @@
 //! group's tasks. The first task of a group prefers a node that suits all members.
 //!
 //! Shared namespaces form a group too. Their owner is placed as above, and its members follow it.
+//!
+//! Without a claim, a task waits if all nodes that have its volume are unavailable. Among several
+//! copies it takes the one that a service of this cluster used last. A read-only mount joins a
+//! group too. Services that their constraints place apart each have their own copy. If releases
+//! split a group that shares a tmpfs, the status names the move that reunites it.
 
 use super::{
     claiming_service, copies, generation_on, identity, image_volumes, is_available,

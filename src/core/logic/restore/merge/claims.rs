@@ -1,4 +1,9 @@
 //! Brings the claims of an older store in line with the data that a surviving node uses.
+//!
+//! No copy is removed. A returning copy that is newer than the claimed one takes the claim. Its
+//! service is held if the user had chosen the other copy or a task ran on it, and such a task
+//! stops. If another service has claimed the returning copy, each service keeps its own, and a new
+//! service uses the one that was claimed first.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Brings the standbys of an older store in line with the copies that a surviving node has.
+//!
+//! After a takeover, the services wait for the node that took over, or for a promotion. The old
+//! node's return can hold them once more, so that the user has to deploy again.
 
 use super::claims::stamp_on;
 use super::{Merge, STOPPED};

@@ -1,4 +1,7 @@
 //! Turns a standby copy into volumes and bind sources. Files that are in the way get another name.
+//!
+//! A bind source that is a mount point on this node is refused. One on another disk is copied once
+//! more.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,4 +1,6 @@
 //! The requests to the node that a volume leaves.
+//!
+//! From the final copy until the move ends, `volume rm` refuses the volume without `--force`.
 
 use super::rounds::Memory;
 use super::state::{Phase, sync_dir};

@@ -2,6 +2,9 @@
 //!
 //! An abandoned incomplete copy is deleted. A verified copy is deleted only on request, because the
 //! cluster may have committed the move.
+//!
+//! An incomplete copy counts as abandoned after a day; `volume rm --force` deletes it at once. The
+//! target refuses a volume whose directory is a mount point or a symbolic link.
 
 use std::fs::File;
 use std::path::PathBuf;
