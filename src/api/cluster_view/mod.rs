@@ -2,6 +2,10 @@
 //!
 //! Only a container's node knows its health and its image's labels and ports, so a manager asks the
 //! nodes on behalf of each client. Nothing runs without a client.
+//!
+//! The containers of a node that responds too late are listed without those details. A container of
+//! `compose up` shows its service's published ports and its image without a digest. Its
+//! `ExposedPorts` has the ports of the image, of `ports`, and up to 1,024 of `expose`.
 
 pub(super) mod events;
 

@@ -1,4 +1,8 @@
 //! The metrics that every node reports about itself and its tasks.
+//!
+//! `task_restarts_total` counts the tasks that exited, became unhealthy or were rejected, if the
+//! restart condition asks for a replacement. A task counts even if `--restart-max-attempts` then
+//! prevents the replacement. The counter resets when the daemon restarts.
 
 use std::sync::Arc;
 

@@ -3,6 +3,8 @@
 //!
 //! The file contains the arguments of `skep join`, on any number of lines and with `#` comments.
 //! The output of `join-token` is also accepted.
+//!
+//! The file may be UTF-8 or UTF-16, with any line ends.
 
 use argh::{ArgsInfo, FromArgs};
 

@@ -1,4 +1,6 @@
 //! The keys of Docker's `daemon.json` that skep accepts with a warning, and does not apply.
+//!
+//! They include `hosts` and `exec-root`, because clients find the socket without reading the file.
 
 /// Groups of keys, each with the advice for its warning.
 const IGNORED: [(&str, &str); 8] = [

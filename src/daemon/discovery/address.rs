@@ -1,4 +1,7 @@
 //! Determines the address at which other nodes can reach this one.
+//!
+//! The route to the other nodes uses their last known addresses, so after a change of subnet a node
+//! with several interfaces advertises the address on its default route.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -3,6 +3,8 @@
 //!
 //! Each pass compares the current state with the desired one, so the pass at startup also applies
 //! the changes that happened while no daemon was running.
+//!
+//! A task gets the node's new host name only when it is replaced.
 
 use std::future::pending;
 use std::io;

@@ -1,4 +1,7 @@
 //! Leaves the swarm after the event loop has exited.
+//!
+//! A node that was removed with `node rm --force` learns of it only from a manager that it knows.
+//! If all of those have been replaced, its tasks run until `skep leave --force`.
 
 use std::time::Duration;
 

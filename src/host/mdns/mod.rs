@@ -3,6 +3,8 @@
 //!
 //! The system resolver starts first, so `/etc/hosts` and a unicast `.local` zone take precedence.
 //! If it fails or is slow, the mDNS query runs alongside it and the first usable result wins.
+//!
+//! Not responding keeps a node from opening a further port. Link-local addresses are ignored.
 
 pub mod message;
 mod query;

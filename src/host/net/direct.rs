@@ -19,6 +19,10 @@
 //! Releases before 0.7.0 replace the daemon's table with one that sends each packet for a virtual IP
 //! to the proxy. A second table therefore translates the packets of open connections before that
 //! rule, so that they survive a rollback. It has no state, and stays until the next reboot then.
+//!
+//! The node is a router on this path, so packets need IP forwarding and a TTL above 1, and pass the
+//! host's firewall. While a firewall blocks task traffic, open flows stall. If it starts to block
+//! while the daemon is down, new flows fail too.
 
 use std::fmt::Write as _;
 

@@ -3,6 +3,10 @@
 //!
 //! Each copy is one file in `DATA_ROOT/sealed`. Their key is `DATA_ROOT/node/sealed.key`. Both exist
 //! only while there is a copy.
+//!
+//! The encryption keeps secrets out of searches and of backups that omit the key. It does not
+//! protect them from root or from theft of the disk. Enabling autolock deletes the copies and their
+//! key; an offline node does so when it reconnects.
 
 use std::fs::{self, DirBuilder};
 use std::io;

@@ -8,6 +8,10 @@
 //! that the client sent to, which may be a virtual IP. If there are several such sessions, the one
 //! that injected last takes the reply. Any other datagram starts a session of its own, so the
 //! receiver can write to the sender from any socket and at any time.
+//!
+//! A reply therefore comes from the task's own address if the task replies from another port, or if
+//! the session has expired. Datagrams may have 0 to 65,507 bytes. The clients of published ports do
+//! not keep their source port.
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 

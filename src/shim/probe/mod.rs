@@ -13,6 +13,9 @@
 //! - No process has a copy of the daemon's memory or environment.
 //! - `/proc/PID/exe` refers to a detached mount that is read-only and `noexec`, so a probe cannot
 //!   execute or overwrite the host's binary. Until `execve` the processes are not dumpable either.
+//!
+//! A probe whose program or interpreter is `/proc/self/exe` therefore fails with `Permission
+//! denied`. A container needs `SYS_PTRACE` to read the binary while a probe starts.
 
 mod privileges;
 mod program;

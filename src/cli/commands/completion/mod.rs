@@ -3,6 +3,9 @@
 //! `skep completion SHELL` prints a script that runs `skep __complete WORD...` on each Tab. The
 //! candidates come from the command tree of the installed binary, so the scripts never go stale
 //! and can be packaged without running a binary of another architecture.
+//!
+//! The names of services and other objects are not completed. The zsh script must be loaded after
+//! `compinit`.
 
 use argh::CommandInfoWithArgs;
 

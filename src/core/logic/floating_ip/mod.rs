@@ -10,6 +10,10 @@
 //!
 //! If two holders receive each other's announcements, the lower rank keeps the address. A standby
 //! preempts the holder only if it has a lower penalty, so a healthy holder is never replaced.
+//!
+//! An unhealthy or drained node holds the address if no better node is on the subnet. Every node
+//! persists the setting, so the address returns after all nodes reboot without a manager. A
+//! disconnected node keeps the old setting until it reaches the leader.
 
 use crate::base::time::{Span, Time};
 use crate::model::floating_ip::Mac;

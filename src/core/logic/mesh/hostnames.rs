@@ -1,4 +1,7 @@
 //! Derives DNS names from the hostnames that services give their tasks.
+//!
+//! A task also resolves by the first label of its hostname, and case does not matter. `localhost`
+//! and names that are invalid in DNS do not resolve.
 
 use std::net::Ipv4Addr;
 

@@ -2,6 +2,8 @@
 //!
 //! Such a worker keeps a connection to each manager's proxy, which relays for the other nodes. Two
 //! nodes behind one router try their LAN first, so that their traffic does not cross the WAN.
+//!
+//! Relaying continues while the daemons restart, but needs a manager's host to be up.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,4 +1,7 @@
 //! Selects the upstream name servers for a task whose service configures its own.
+//!
+//! A server may be a service on one of the task's networks. It is used only if it is listed before
+//! the servers outside the cluster, to which the container's own resolver then falls back.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -7,6 +7,9 @@
 //!
 //! An address that was in use is not tried again while the port is published. Otherwise the proxy
 //! could take it while the other program restarts.
+//!
+//! A resolver that needs 127.0.0.1:53 must start before the proxy. A host-mode port from 32768 to
+//! 60999 is refused on any conflict. The metrics of a shared port have one series for each address.
 
 #[cfg(test)]
 mod tests;
