@@ -5,6 +5,10 @@
 #   GROUP is `timing` or the name of a script in tests/compose/groups/, without `.sh`.
 #   SKEP names a binary. WAIT_SECONDS (default 60) limits each wait, and a command may take twice as long.
 # The values and transcripts of both sides are written to target/long/compose/.
+#
+# `timing` alternates `up -d` of ten services for five rounds, and fails if skep is slower. A cold
+# `up` has the image but no container. The services publish no ports; with ports, an unchanged `up`
+# also asks each node for its warnings. The script needs an idle machine without Docker.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"

@@ -4,6 +4,10 @@
 # same service. Fails if skep takes over 3 s in any round, or its median is not below keepalived's.
 #   usage: sudo tests/bench/floating_ip.sh [ROUNDS]     (default 15)
 # SKEP=path skips the release build.
+#
+# keepalived's defaults are VRRP version 2, one advertisement a second and priority 100. Each round
+# cuts one holder at a random time, alternating between the two addresses. A client starts a request
+# every 20 ms, and the time runs from the cut to the first response to a later request.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$top"

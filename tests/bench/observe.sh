@@ -2,6 +2,9 @@
 # Measures the CPU cost of `skep stats` with 50 containers, and how `skep ps` scales from 30 to 300 tasks.
 # Fails if stats uses 2 % of a core or more, or if a task costs over 1.5 times as much in a list of 300 as in one of 100.
 #   usage: sudo tests/bench/observe.sh [STATS_SECONDS]   (default 60; SKEP=path skips the release build)
+#
+# The cost of stats is the CPU time of the CLI plus the daemon. The time of `ps` is the median of 30
+# runs; with quadratic growth the ratio would approach 3.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=tests/lib/tools.sh

@@ -4,6 +4,9 @@
 # and a loop of `runc exec`. The idle rate is subtracted from the other two. Needs a quiet machine.
 #   usage: sudo tests/bench/probe.sh [ROUNDS [SECONDS]]     (default 5 rounds and 4 s for each phase;
 #                                                           SKEP=path skips the release build)
+#
+# A probe's figure includes the daemon, the request to the shim and the probe's cgroup. It excludes
+# the `runc create` and `runc delete` of the first probe for each seccomp profile.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"

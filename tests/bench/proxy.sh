@@ -14,6 +14,10 @@
 #   SKEP=target/release/skep tests/bench/proxy.sh
 #   BEFORE=old/skep SKEP=new/skep PROXIES=skep tests/bench/proxy.sh   # two builds side by side
 #   LINK=1gbit CASES=keep/1m/8 tests/bench/proxy.sh   # the backend at the end of a cable, not of a bare copy
+#
+# On two cores, one binary compared with itself differs by up to 4% in requests per second and 8% in
+# p99 latency. With 50 clients and a connection per 1 MB response, larger pipes change nothing, and
+# smaller ones reach 0.98 of HAProxy for a third more CPU time.
 set -euo pipefail
 
 ROUNDS=${ROUNDS:-9}

@@ -4,6 +4,11 @@
 # Fails if the ratio of the times misses its budget.
 #   usage: sudo tests/bench/pull.sh [ROUNDS]   (default 7)
 #   SKEP=path skips the release build; LAYER_MB sets the compressed size (default 193).
+#
+# The layer is built from about 52,000 files under /usr. The thread that creates them is the
+# bottleneck, and spends most of its time in the kernel. Added memory is the daemon's peak resident
+# size during a pull minus its size before. A zstd layer would also need its compressor's window:
+# usually 2 to 8 MiB, at most 32 MiB.
 # shellcheck source=/dev/null disable=SC2154
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)

@@ -9,6 +9,8 @@
 #   sudo tests/bench/scale.sh
 #   NODES=100  SETTLE_SECONDS=20  IDLE_SECONDS=20  ROUNDS=3    SKEP=path skips the release build
 #
+# 100 idle nodes use about one core, so the machine must be otherwise idle.
+#
 # shellcheck disable=SC2154 # swarm.sh sets the swarm_ variables.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)

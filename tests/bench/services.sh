@@ -3,6 +3,9 @@
 # from another node against a baseline binary. Each round runs every case in turn.
 #   usage: sudo tests/bench/services.sh [local|remote]…    (default: both)
 #   ROUNDS=9, SECONDS_EACH=1, SKEP=path skips the release build; `remote` needs BASELINE=path of release 0.6.0.
+#
+# The clients are redis-benchmark and read-only pgbench, in a task's network. Across nodes, another
+# scheduling policy or CPU affinity for the proxies makes no difference beyond the noise.
 # shellcheck source=/dev/null disable=SC2154
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)

@@ -10,6 +10,11 @@
 #   BASELINE=path   a binary of release 0.6.0; idle managers may wake half as often as with it
 #
 # Fails if a result misses its budget by more than its noise.
+#
+# `repeat` has three managers and a worker. The leader loses power and restarts, and 0 to 4 s later
+# a manager loses power. `grace` cuts a worker's power again while the first replacement of its task
+# is in a stop grace period of 20 s. `loss` drops 10% of the packets that each manager sends and
+# receives. Wake-ups in `idle` are the context switches of all skep processes.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"

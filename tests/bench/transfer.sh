@@ -5,6 +5,10 @@
 #   SIZES='100 1000'   megabytes of incompressible data
 #   MBIT=100           the rate of each link, in both directions
 #   QUEUE=200ms        how much each link queues before it drops packets
+#
+# The leader relays the volume. Throughput counts the payload while data flows; the command's time
+# also includes verifying the data and starting the task. Memory is the largest growth of a daemon's
+# peak resident set. The throughput budget needs a free core.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=tests/lib/tools.sh
