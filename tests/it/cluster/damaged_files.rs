@@ -1,7 +1,7 @@
 //! Boots a node with each file of its data root missing, empty or zeroed, as on a damaged SD card.
 //!
 //! [`TABLE`] has the expected outcome for every kind of file, and a file without a row fails the
-//! test. `troubleshooting.md` describes the same outcomes.
+//! test. `troubleshooting.md` summarises these outcomes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
