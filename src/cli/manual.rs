@@ -26,8 +26,14 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 25] = [
+pub(crate) static PAGES: [Page; 31] = [
+    page!("first-cluster"),
+    page!("https"),
+    page!("dead-node"),
+    page!("offsite-backup"),
+    page!("remote-deploy"),
     page!("install"),
+    page!("upgrading"),
     page!("clusters"),
     page!("backup"),
     page!("services"),
