@@ -24,7 +24,7 @@ pub(super) fn check(services: &[ServicePlan], cluster: &Cluster, diagnostics: &m
         if cluster.feature_level < LEVEL {
             origin.error(
                 diagnostics,
-                format!("a standby needs feature level {LEVEL}: see 'skep help install'"),
+                format!("a standby needs feature level {LEVEL}: see 'skep help upgrading'"),
             );
         } else if cluster.nodes.len() < 2 {
             origin.error(diagnostics, "a standby needs a second node: join one, or remove the key");
