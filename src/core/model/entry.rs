@@ -56,12 +56,14 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether the change removes an object or stops a task.
+    /// Whether the change removes an object or stops a task. The record of fences counts too,
+    /// because a node that returns must leave it before it is told which tasks to stop.
     #[must_use]
     pub(crate) fn frees_space(&self) -> bool {
         match self {
             Self::Remove(_) => true,
             Self::Put(Object::Task(task)) => !task.should_run(),
+            Self::Put(Object::Resource(resource)) => resource.kind == super::restore::FENCES_KIND,
             Self::Put(_) => false,
         }
     }

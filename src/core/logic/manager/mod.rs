@@ -202,6 +202,9 @@ impl Manager {
         let can_propose = self.leadership == Leadership::Active && self.raft.accepts_proposals();
         if can_propose && self.is_blocked(now) {
             if self.has_reserve() {
+                if self.leader.checks_absent_nodes {
+                    self.record_absent_nodes(now);
+                }
                 self.flush_reports(now, true);
                 self.reconcile_services(now);
             }

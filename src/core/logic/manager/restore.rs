@@ -104,7 +104,7 @@ impl Manager {
         if self.log_level() < LEVEL || *record == FenceRecord::read(planned) {
             return true;
         }
-        if self.leadership != Leadership::Active || self.is_blocked(now) {
+        if self.leadership != Leadership::Active || (self.is_blocked(now) && !self.has_reserve()) {
             return false;
         }
         let object = record.to_object(planned, ResourceId::new(self.rng.next_u128()));

@@ -8,8 +8,9 @@
 //! The log keeps growing while a node is away, so a sole manager stores that limit for each absent
 //! node. A later leader then still recognizes the node as ahead.
 //!
-//! A sole manager can mistake itself for an old image if a node returns while the manager's disk is
-//! full, and the manager restarts before it has space. It then holds services without need.
+//! A node that returns must leave that record, which may use the log's reserve on a full disk. If
+//! the reserve is spent and the manager restarts before it has space, it mistakes itself for an old
+//! image and holds services without need.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,8 +21,8 @@ use crate::model::cluster::Fence;
 use crate::model::encoding::wire::{self, Kind};
 use crate::model::object::Object;
 use crate::model::resource::Resource;
+use crate::model::restore::FENCES_KIND;
 
-const RESOURCE_KIND: &str = "fences";
 const RESOURCE_NAME: &str = "cluster";
 
 /// Size limit of the record, which suffices for 10,000 absent nodes. A larger one is not written.
@@ -45,16 +46,16 @@ impl FenceRecord {
             let (frame, _rest) = wire::split(&resource.payload, RECORD_BYTES_MAX).ok()?;
             frame.decode(Kind::FENCE_RECORD, VERSION).ok()
         };
-        let resource = store.resource_named(RESOURCE_KIND, RESOURCE_NAME);
+        let resource = store.resource_named(FENCES_KIND, RESOURCE_NAME);
         resource.and_then(|it| decode(it)).unwrap_or_default()
     }
 
     /// The resource that holds the record. It gets `new_id` if the store has none yet.
     #[must_use]
     pub(crate) fn to_object(&self, store: &Store, new_id: ResourceId) -> Option<Object> {
-        let id = store.resource_named(RESOURCE_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id);
+        let id = store.resource_named(FENCES_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id);
         let payload = wire::encode(Kind::FENCE_RECORD, VERSION, self, RECORD_BYTES_MAX).ok()?;
-        Some(super::resource_object(id, RESOURCE_KIND, RESOURCE_NAME, payload))
+        Some(super::resource_object(id, FENCES_KIND, RESOURCE_NAME, payload))
     }
 }
 

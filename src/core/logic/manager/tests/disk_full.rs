@@ -13,6 +13,7 @@ use crate::logic::manager::write::STATE_BYTES_MAX;
 use crate::logic::mesh::RecordKey;
 use crate::logic::orchestrator::{ORPHAN_AFTER, status};
 use crate::logic::raft::io::{Recovered, Ticket, Write};
+use crate::logic::restore::FenceRecord;
 use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::name::Name;
 use crate::model::node::{NodeDescription, NodeState, Role};
@@ -471,5 +472,28 @@ fn oversized_status_is_truncated_and_logged() {
     for id in tasks {
         let status = &harness.manager.store().task(id).unwrap().status;
         assert_eq!((status.state, status.err.len()), (TaskState::Failed, 4 << 10));
+    }
+}
+
+/// Otherwise the manager would take the node for newer than its store after a restart.
+#[test]
+fn a_node_that_returns_on_a_full_disk_is_no_longer_recorded_as_absent() {
+    for is_blocked in [false, true] {
+        let mut harness = Harness::new();
+        let is_absent =
+            |it: &Harness| FenceRecord::read(it.manager.store()).absent.contains_key(&WORKER);
+        // As after a restart, this leader has had no session with the worker.
+        harness.step(Input::WorkerLeft { node: WORKER });
+        harness.manager.leader.joined.remove(&WORKER);
+        harness.step(Input::Health { node: WORKER, state: NodeState::Down });
+        assert!(is_absent(&harness));
+        harness.disk = Disk::Full;
+        if is_blocked {
+            let spec = fixture::spec("other", "image", 1).validate().unwrap();
+            harness.send_command(9, Command::CreateService { spec: Box::new(spec) });
+        }
+        assert_eq!(harness.manager.is_blocked(harness.clock()), is_blocked);
+        harness.join(WORKER);
+        assert!(!is_absent(&harness), "{is_blocked}");
     }
 }
