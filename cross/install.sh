@@ -9,16 +9,18 @@ Usage:  install.sh [--binary] [--dry-run] RELEASE [init|join ARG...]
 
 Install or upgrade skep, then run 'skep init' or 'skep join' if given.
 RELEASE is the folder or http(s) URL that holds SHA256SUMS and the release files.
+A folder needs only one file for this machine: the .deb, the binary or the .tar.gz.
 
-With apt, this installs the .deb, runc and nftables. Without apt, or if
-/usr/local/bin/skep exists, it installs the binary at that path.
+With apt and the .deb, this installs the package, runc and nftables. Otherwise, or
+if /usr/local/bin/skep exists, it installs the binary at that path. With OpenRC, it
+also installs the service /etc/init.d/skep.
 
 Options:
   --binary    Install /usr/local/bin/skep even if apt is available
   --dry-run   Select and verify the file, but do not install it
 
 Example:
-  sudo sh install.sh ./dist join --token TOKEN 192.168.1.10:2377
+  sudo sh install.sh . join --token TOKEN 192.168.1.10:2377
 EOF
 }
 
@@ -29,6 +31,18 @@ die() {
 
 has() { command -v "$1" >/dev/null; }
 
+# Prints the path of a program in PATH. BusyBox's shell may prefer its own applet of that name.
+path_of() (
+  IFS=:
+  for entry in $PATH; do
+    [ ! -x "$entry/$1" ] || { echo "$entry/$1" && exit; }
+  done
+  exit 1
+)
+
+# install_file MODE SOURCE PATH: replaces PATH atomically. Some builds of BusyBox have no `install`.
+install_file() { mkdir -p "${3%/*}" && cp "$2" "$3.upgrade" && chmod "$1" "$3.upgrade" && mv "$3.upgrade" "$3"; }
+
 # Sets `target` and its Debian name `architecture`.
 detect_target() {
   [ "$(uname -s)" = Linux ] || die "skep runs only on Linux; this is $(uname -s)"
@@ -37,7 +51,7 @@ detect_target() {
   aarch64 | arm64)
     target=aarch64 architecture=arm64
     # 32-bit Raspberry Pi OS boots a 64-bit kernel. Byte 4 of a 32-bit ELF file is 1.
-    if [ "$(od -An -tu1 -j4 -N1 "$(command -v sh)" | tr -d ' ')" = 1 ]; then target=armv7 architecture=armhf; fi
+    if [ "$(od -An -tu1 -j4 -N1 "$(path_of sh)" | tr -d ' ')" = 1 ]; then target=armv7 architecture=armhf; fi
     ;;
   armv7l | armv8l) target=armv7 architecture=armhf ;;
   armv6l) target=armv6 architecture=armhf ;;
@@ -45,45 +59,101 @@ detect_target() {
   esac
 }
 
-# Sets `suffix` to .deb, or to nothing for the binary. An upgrade keeps the method of the installation.
-choose_format() {
-  suffix=
+# Sets `formats` to those that can be installed, best first. An upgrade keeps the method of the installation.
+choose_formats() {
+  formats='binary tar.gz'
   if [ -e "$program" ]; then
     return
   elif $binary_only; then
     [ ! -e /usr/bin/skep ] || die "$program would hide /usr/bin/skep: omit --binary, or remove the package first"
-  elif has apt-get && [ "$(dpkg --print-architecture)" = "$architecture" ]; then
-    suffix=.deb
+  elif has apt-get && [ "$("$(path_of dpkg)" --print-architecture)" = "$architecture" ]; then
+    if [ -e /usr/bin/skep ]; then formats=deb; else formats="deb $formats"; fi
   fi
 }
 
+is_url() { [ "${release#http://}" != "$release" ] || [ "${release#https://}" != "$release" ]; }
+
 fetch() {
-  case $release in
-  http://* | https://*)
-    if has curl; then
-      curl -fsSL --retry 3 --connect-timeout 30 -o "$work/$1" "$release/$1"
-    elif has wget; then
-      wget -q -T 30 -O "$work/$1" "$release/$1"
-    else
-      die "cannot download $release/$1: install curl or wget"
-    fi
-    ;;
-  *) cat "$release/$1" >"$work/$1" ;;
-  esac || die "cannot fetch $release/$1: check that RELEASE is a complete release folder or its URL"
+  if ! is_url; then
+    cat "$release/$1" >"$work/$1"
+  elif has curl; then
+    curl -fsSL --retry 3 --connect-timeout 30 -o "$work/$1" "$release/$1"
+  elif has wget; then
+    wget -q -T 30 -O "$work/$1" "$release/$1"
+  else
+    die "cannot download $release/$1: install curl or wget"
+  fi || die "cannot fetch $release/$1: check that RELEASE is a complete release folder or its URL"
 }
 
-# Fetches this machine's file into `work` and sets `file` to its name.
+# Sets `format`, `file` and the checksum `expected` for the best file that the release has for this machine.
+choose_file() {
+  missing=
+  for format in $formats; do
+    suffix=.$format
+    [ "$format" != binary ] || suffix=
+    grep -E "^[0-9a-f]{64}  skep-[0-9A-Za-z.+-]+-$target$suffix\$" "$work/SHA256SUMS" >"$work/sum" || continue
+    [ "$(wc -l <"$work/sum")" -eq 1 ] || die "$release/SHA256SUMS lists several versions: use one folder per release"
+    read -r expected file <"$work/sum"
+    if is_url || [ -f "$release/$file" ]; then return; fi
+    missing=${missing:+$missing or }$file
+  done
+  [ -z "$missing" ] || die "found no file that suits this machine and its installation: download $missing into $folder"
+  die "$release/SHA256SUMS lists no skep-VERSION-$target: download SHA256SUMS again, or run cross/build.sh $target"
+}
+
+# Fetches this machine's file into `work`.
 fetch_verified() {
+  if ! is_url; then
+    folder=$(CDPATH='' cd -- "$release/" 2>/dev/null && pwd) || die "$release is not a folder or an http(s) URL: see install.sh --help"
+    [ -f "$release/SHA256SUMS" ] || die "the release's checksums are missing: download SHA256SUMS into $folder"
+  fi
   fetch SHA256SUMS
-  grep -E "^[0-9a-f]{64}  skep-[0-9A-Za-z.+-]+-$target$suffix\$" "$work/SHA256SUMS" >"$work/sum" ||
-    die "$release/SHA256SUMS lists no skep-VERSION-$target$suffix: build it with cross/build.sh $target"
-  [ "$(wc -l <"$work/sum")" -eq 1 ] || die "$release/SHA256SUMS lists several versions: use one folder per release"
-  read -r expected file <"$work/sum"
+  choose_file
   fetch "$file"
   actual=$(sha256sum <"$work/$file")
   [ "${actual%% *}" = "$expected" ] ||
-    die "checksum mismatch for $file; nothing was installed: copy or download the release again"
+    die "checksum mismatch for $file; nothing was installed: copy or download it and SHA256SUMS again"
   echo "Verified $file"
+}
+
+has_openrc() { has openrc-run && [ ! -d /run/systemd/system ]; }
+
+service_is_started() { has_openrc && [ -e /etc/init.d/skep ] && rc-service --quiet skep status >/dev/null 2>&1; }
+
+install_openrc_service() {
+  if [ -e /etc/init.d/skep ] && ! grep -q 'install.sh replaces this file' /etc/init.d/skep; then
+    echo "install.sh: keeping your /etc/init.d/skep; this release's version is skep.openrc in the .tar.gz" >&2
+    return
+  fi
+  # cross/package.sh inserts cross/skep.openrc here.
+  cat >"$work/skep.openrc" <<'END_OF_SERVICE'
+@OPENRC_SERVICE@
+END_OF_SERVICE
+  install_file 755 "$work/skep.openrc" /etc/init.d/skep
+}
+
+# A running daemon is not stopped for one that cannot read its configuration.
+validate_config() {
+  "$program" daemon --validate >/dev/null || die "the old daemon keeps running: fix the error, then run install.sh again"
+}
+
+# `skep upgrade` cannot restart a daemon that OpenRC supervises. Containers keep running meanwhile.
+upgrade_openrc_service() {
+  validate_config
+  cp "$program" "$work/previous"
+  # After a hangup or Ctrl-C, the script continues until the service runs again.
+  trap : HUP INT TERM
+  rc-service --nodeps skep stop
+  if ! "$program" upgrade "$1"; then
+    rc-service skep start
+    exit 1
+  fi
+  if ! rc-service skep start; then
+    install_file 755 "$work/previous" "$program"
+    rc-service skep start
+    die "the new daemon did not start; restored the previous binary"
+  fi
+  trap 'exit 1' HUP INT TERM
 }
 
 install_package() {
@@ -95,20 +165,30 @@ install_package() {
     apt-get -qq update || echo "install.sh: apt-get update failed; using the existing package lists" >&2
   fi
   DEBIAN_FRONTEND=noninteractive apt-get "$@" "$work/$file" || die "apt-get could not install $file: see its messages above"
+  if service_is_started; then
+    validate_config
+    rc-service --nodeps skep restart || die "the new daemon did not start: to roll back, install the previous package"
+  fi
 }
 
 install_completion() {
-  if ! "$program" completion "$1" >"$work/$1" || ! install -D -m 644 "$work/$1" "$2"; then
+  if ! "$program" completion "$1" >"$work/$1" || ! install_file 644 "$work/$1" "$2"; then
     echo "install.sh: continuing without completion for $1" >&2
   fi
 }
 
 install_binary() {
-  if [ -e "$program" ]; then
-    "$program" upgrade "$work/$file"
+  binary=$work/$file
+  if [ "$format" = tar.gz ]; then
+    binary=$work/skep
+    tar -xzOf "$work/$file" "${file%.tar.gz}/skep" >"$binary" || die "cannot unpack $file: see the message of tar above"
+  fi
+  if [ ! -e "$program" ]; then
+    install_file 755 "$binary" "$program"
+  elif service_is_started; then
+    upgrade_openrc_service "$binary"
   else
-    install -D -m 755 "$work/$file" "$program.upgrade"
-    mv "$program.upgrade" "$program"
+    "$program" upgrade "$binary"
   fi
   # `skep uninstall` removes these paths. Debian's fish does not search /usr/local.
   install_completion bash /usr/local/share/bash-completion/completions/skep
@@ -146,13 +226,17 @@ main() {
   trap 'rm -rf "$work"' EXIT
   trap 'exit 1' HUP INT TERM
   detect_target
-  choose_format
+  choose_formats
   fetch_verified
   if $dry_run; then return; fi
-  if [ -n "$suffix" ]; then install_package; else install_binary; fi
+  if [ "$format" = deb ]; then install_package; else install_binary; fi
+  if has_openrc; then install_openrc_service; fi
   version=$("$program" --version)
   echo "Installed $version as $program"
   [ $# = 0 ] || "$program" "$@"
+  if has_openrc && [ ! -e /etc/runlevels/default/skep ]; then
+    echo "To start skep now and at boot, run: rc-update add skep default && rc-service skep start"
+  fi
 }
 
 main "$@"

@@ -24,6 +24,7 @@ build_archive() {
   local root=$work/$name
   install -D -m 755 "$binary" "$root/skep"
   install -m 644 "$top"/systemd/*.service "$top/LICENSE" "$root/"
+  install -m 755 "$top/cross/skep.openrc" "$root/"
   install -m 644 "$licences" "$root/LICENCES-OF-PARTS.txt"
   install -D -m 644 -t "$root/completions" "$completions"/skep.{bash,zsh,fish}
   tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -C "$work" -c "$name" |
@@ -65,7 +66,9 @@ EOF
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 install -D -m 755 "$binary" "$out/$name"
-install -m 755 "$top/cross/install.sh" "$out/"
+# install.sh contains the OpenRC service, because a user may download no archive.
+sed -e "/^@OPENRC_SERVICE@\$/{r $top/cross/skep.openrc" -e 'd;}' "$top/cross/install.sh" >"$out/install.sh"
+chmod 755 "$out/install.sh"
 build_archive
 build_deb
 cd "$out"

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Tests each installation method through to a service that answers.
-#   usage: sudo tests/install.sh [CASE…]     CASE is one of: package script cargo cargo-locked (default: all)
+#   usage: sudo tests/install.sh [CASE…]     CASE is one of: package script download openrc cargo cargo-locked (default: all)
 #
-# `package` and `script` use the binary in SKEP (default: the debug build). The cargo cases build the last
-# commit in target/install. Each case runs in a disposable copy of this machine (tests/lib/sandbox.sh).
+# The cargo cases build the last commit in target/install. The others use the binary in SKEP (default: the
+# debug build). Each case runs in a disposable copy of this machine (tests/lib/sandbox.sh).
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
@@ -27,6 +27,16 @@ build_releases() {
   for target in x86_64 aarch64 armv7 armv6; do cross/package.sh /bin/false LICENSE 1.0.0 "$target" "$files/all"; done
 }
 
+# Only the sandbox unpacks these packages, because OpenRC would replace this machine's service scripts.
+download_openrc() {
+  local libraries
+  apt_lists
+  mapfile -t libraries < <(apt-cache depends openrc | grep -oE 'lib(rc|einfo)1[a-z0-9]*' | sort -u)
+  mkdir -p "$files/openrc"
+  (cd "$files/openrc" && apt-get -qq -o APT::Sandbox::User=root download openrc "${libraries[@]}") ||
+    die "could not download OpenRC"
+}
+
 cargo_install() {
   # Each commit is checked out in a new folder, so an incremental cache would never be reused.
   CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --force --debug --git "file://$top" --rev "$(git rev-parse HEAD)" \
@@ -34,7 +44,7 @@ cargo_install() {
   strip -o "$files/skep" "$work/cargo/bin/skep"
 }
 
-[ $# -gt 0 ] || set -- package script cargo cargo-locked
+[ $# -gt 0 ] || set -- package script download openrc cargo cargo-locked
 need_root tests/install.sh
 need_rust
 need_packages git:git strip:binutils ip:iproute2 nft:nftables runc:runc curl:curl pgrep:procps \
@@ -46,10 +56,14 @@ cp -r tests/install "$files"
 
 for case; do
   case $case in
-  package | script) build_releases ;;
+  package | script | download) build_releases ;;
+  openrc)
+    build_releases
+    download_openrc
+    ;;
   cargo) cargo_install ;;
   cargo-locked) cargo_install --locked ;;
-  *) die "unknown case '$case': use package, script, cargo or cargo-locked" ;;
+  *) die "unknown case '$case': use package, script, download, openrc, cargo or cargo-locked" ;;
   esac
   tests/lib/sandbox.sh "$files" cases.sh "${case%-locked}"
   echo "install $case: passed"

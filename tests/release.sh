@@ -109,7 +109,7 @@ for target; do
     beyond=$(beyond_v6 "$symbols/$name")
     [ -z "$beyond" ] || die "$file has instructions that ARMv6 lacks, in: $beyond"
   fi
-  tar -tzf "$file.tar.gz" | sort | tr '\n' ' ' | grep -q "$name/LICENCES-OF-PARTS.txt .*$name/skep .*$name/skep.service" ||
+  tar -tzf "$file.tar.gz" | sort | tr '\n' ' ' | grep -q "$name/LICENCES-OF-PARTS.txt .*$name/skep .*$name/skep.openrc .*$name/skep.service" ||
     die "$file.tar.gz is not whole"
   dpkg-deb --fsys-tarfile "$file.deb" | tar -xO ./usr/bin/skep | cmp - "$file" || die "$file.deb does not contain $file"
   echo "$name: $bytes bytes, runs${run:+ with ${run[*]}}"
