@@ -51,10 +51,13 @@ stage_units() {
 }
 
 stage_shell() {
-  find .ci .config cross src systemd tests -type f \( -name '*.sh' -o -path .ci/run \) |
+  find .ci .config cross src systemd tests -type f \( -name '*.sh' -o -name '*.openrc' -o -path .ci/run \) |
     grep -vxFf .config/shellcheck-exempt.txt | xargs -d '\n' shellcheck --external-sources
   find tests cross/function_order.py -name '*.py' -exec pyflakes3 {} +
   mypy --strict --cache-dir "$out/mypy" cross/function_order.py
+  # This is last, so that the other checks run on a machine that cannot install actionlint.
+  need_actionlint
+  "$ACTIONLINT" .github/workflows/*.yml
 }
 
 stage_javascript() {

@@ -6,6 +6,7 @@
 #   need_docker_client                Debian's docker client, unpacked below target/, never installed
 #   need_docker_proxy                 the same for docker-proxy
 #   need_node_modules                 the npm packages of tests/dashboard/package-lock.json, below target/
+#   need_actionlint                   actionlint, below target/; ends the stage as not run if it is unavailable
 #   give_back                         what was built belongs to who called sudo: their own builds go on there
 
 say() { printf '%s\n' "$*" >&2; }
@@ -59,6 +60,9 @@ apt_get() {
   [ "$status" = 0 ] || die "could not install: $*"
 }
 
+# `apt-cache show` also succeeds for a name that other packages only mention.
+apt_has() { [[ $(apt-cache show "$1" 2>/dev/null) = *Package:* ]]; }
+
 need_packages() {
   local pair missing=()
   for pair in "$@"; do
@@ -81,7 +85,7 @@ need_rust() {
   rust_is_new_enough && return
   need_packages cc:gcc make:make
   apt_lists
-  if apt-cache show rustup >/dev/null 2>&1; then
+  if apt_has rustup; then
     apt_get rustup
     rustup toolchain install stable --profile minimal -c rustfmt -c clippy
     rustup default stable
@@ -111,7 +115,7 @@ need_docker_client() {
   [ -x "$DOCKER_CLIENT" ] && return
   local package=docker.io
   apt_lists
-  apt-cache show docker-cli >/dev/null 2>&1 && package=docker-cli
+  apt_has docker-cli && package=docker-cli
   unpack_docker "$package"
   [ -x "$DOCKER_CLIENT" ] || die "$package holds no docker client"
 }
@@ -138,4 +142,25 @@ need_node_modules() {
   cp "$manifests/package.json" "$manifests/package-lock.json" "$folder"
   (cd "$folder" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >&2) || die "npm ci failed"
   cp "$manifests/package-lock.json" "$folder/installed.json"
+}
+
+# Sets ACTIONLINT. Debian 12 has no package for it, and its Go is too old to build it.
+need_actionlint() {
+  local version=1.7.12
+  local folder=$top/target/tools/actionlint-$version
+  ACTIONLINT=$folder/bin/actionlint
+  [ ! -x "$ACTIONLINT" ] || return 0
+  if command -v micromamba >/dev/null; then
+    say "installing actionlint $version from conda-forge"
+    micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "actionlint=$version" >&2 ||
+      die "micromamba could not install actionlint"
+  # Go 1.21 introduced this variable, and downloads the newer toolchain that a module needs.
+  elif [ -n "$(go env GOTOOLCHAIN 2>/dev/null)" ]; then
+    say "building actionlint $version"
+    GOTOOLCHAIN=auto GOBIN=$folder/bin go install "github.com/rhysd/actionlint/cmd/actionlint@v$version" ||
+      die "go could not build actionlint"
+  else
+    ACTIONLINT=$(command -v actionlint) ||
+      not_run "the workflows were not checked: install actionlint, micromamba, or Go 1.21 or newer"
+  fi
 }

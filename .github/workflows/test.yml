@@ -1,0 +1,26 @@
+name: Test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      # sudo does not see the runner's toolchain. The version is fixed because each Clippy release adds lints.
+      - name: Install Rust for root
+        run: |
+          sudo apt-get -qq update
+          sudo apt-get -qq install -y rustup
+          sudo rustup toolchain install 1.95.0 --no-self-update --profile minimal -c rustfmt -c clippy
+          sudo rustup default 1.95.0
+      - run: sudo tests/run.sh
