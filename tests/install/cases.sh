@@ -448,7 +448,8 @@ case_openrc() {
   prints 'as /usr/bin/skep' sh v2/install.sh v2
   assert_supervised v2
   skep leave --force >/dev/null
-  quietly rc-service skep stop
+  quietly dpkg --remove skep
+  [ ! -L /run/openrc/started/skep ] || die "OpenRC still supervises the removed daemon"
   echo '#!/sbin/openrc-run' >/etc/init.d/skep
   prints 'keeping your /etc/init.d/skep' sh v2/install.sh v2
   [ "$(wc -l </etc/init.d/skep)" = 1 ] || die "install.sh replaced the user's service"
