@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Runs the checks that are too slow for tests/run.sh, one stage at a time. Each stage writes a dated
 # result file to target/long/.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh guides hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-stages=(sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
+stages=(sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh guides hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
@@ -84,6 +84,9 @@ stage_compose() { tests/compose.sh; }
 
 # skep's and Docker's clients through a real sshd.
 stage_ssh() { tests/ssh.sh; }
+
+# The commands and files of the task guides, with PostgreSQL, Caddy, Traefik, restic and sshd.
+stage_guides() { tests/guides.sh; }
 
 # Two nodes beside the real firewalld, ufw and dhcpcd.
 stage_hosts() { tests/hosts.sh; }
