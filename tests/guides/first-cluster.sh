@@ -60,7 +60,8 @@ fetch() { curl -fsS --noproxy '*' --max-time 5 "$@"; }
 memory_limit() {
   local id
   id=$(skep_on "$1" service ps -q --no-trunc -f desired-state=running "$2" | tail -n 1)
-  find /sys/fs/cgroup -path "*$id*" \( -name memory.max -o -name memory.limit_in_bytes \) -exec cat {} +
+  find /sys/fs/cgroup -ignore_readdir_race -path "*$id*" \( -name memory.max -o -name memory.limit_in_bytes \) \
+    -exec cat {} +
 }
 
 test_first_cluster() {

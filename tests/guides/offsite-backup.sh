@@ -38,6 +38,7 @@ test_offsite_backup() {
   # The last snapshot must be complete although the volume's node is down.
   remove_machine pi2
   eventually "pi2 is down" Down status_of pi1 pi2
+  # shellcheck disable=SC2034 # printed reads it.
   ! output=$(as root@pi1 nightly-backup 2>&1) || die "the script does not report a node that is down"
   printed 'pi2, which is down'
   printed '^snapshot .* saved'

@@ -111,7 +111,8 @@ power_off() {
   wait "${unshare_pids[$1]}" 2>/dev/null || :
   unset "init_pids[$1]"
   for tag in $tags; do
-    find /sys/fs/cgroup -maxdepth 2 -name "skep-$tag" -print0 | xargs -0 -I{} find {} -depth -type d -delete
+    find /sys/fs/cgroup -ignore_readdir_race -maxdepth 2 -name "skep-$tag" -print0 |
+      xargs -0 -I{} find {} -depth -type d -delete
   done
 }
 
