@@ -2,7 +2,7 @@
 # skep under a real systemd without a virtual machine: init, upgrade, an upgrade that is taken back, uninstall.
 #   usage: sudo tests/systemd.sh [BINARY]     (default: the debug build; takes some seconds)
 #
-# Runs in tests/lib/sandbox.sh, on cgroup v1 or hybrid. tests/vm.sh covers cgroup v2.
+# Runs in tests/lib/sandbox.sh, on cgroup v1, hybrid or v2. `tests/vm.sh --systemd` runs it on v2.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 . "$top/tests/lib/tools.sh"

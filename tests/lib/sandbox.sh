@@ -3,10 +3,52 @@
 #   usage: sudo tests/lib/sandbox.sh FOLDER SCRIPT [WORD…]
 #
 # systemd is PID 1 of new namespaces that have only a loopback interface. The root file system is an overlay
-# whose writes go to memory. SCRIPT runs in a copy of FOLDER, with SKEP_SANDBOX=1. Needs cgroup v1 or hybrid.
+# whose writes go to memory. SCRIPT runs in a copy of FOLDER, with SKEP_SANDBOX=1.
+# The sandbox sees only its own subtree of each cgroup hierarchy, on cgroup v1, hybrid and v2.
 set -euo pipefail
 # shellcheck source=/dev/null
 . "$(dirname "$0")/tools.sh"
+
+# Prints this process's cgroup in the v1 hierarchy that has these mount options.
+own_v1_cgroup() {
+  awk -F: -v options=",$1," '$2 != "" && index(options, "," $2 ",") { print $3 }' /proc/self/cgroup
+}
+
+# Creates the sandbox's cgroup in each hierarchy, and appends "MOUNT_POINT CGROUP" to $work/cgroups.
+create_cgroups() {
+  local hierarchy type options parent cgroup file
+  while read -r hierarchy type options; do
+    # On v2 only the root may have both processes and children with controllers.
+    parent=$hierarchy
+    [ "$type" = cgroup2 ] || parent+=$(own_v1_cgroup "$options")
+    cgroup=$parent/skep-sandbox-$$
+    mkdir "$cgroup"
+    echo "$hierarchy $cgroup" >>"$work/cgroups"
+    # A v1 cpuset accepts no process until it has CPUs and memory nodes.
+    if [ "$type" = cgroup ] && [ -e "$cgroup/cpuset.cpus" ]; then
+      for file in cpuset.cpus cpuset.mems; do cat "$parent/$file" >"$cgroup/$file"; done
+    fi
+  done < <(awk '$2 ~ "^/sys/fs/cgroup" && $3 ~ /^cgroup2?$/ { print $2, $3, $4 }' /proc/mounts)
+}
+
+clean_up() {
+  local cgroup
+  while read -r _ cgroup; do find "$cgroup" -depth -type d -exec rmdir {} +; done <"$work/cgroups"
+  rm -rf "$work"
+}
+
+# enter_cgroups WORK ROOT: moves this process into the sandbox's cgroups, and mounts each as its hierarchy.
+enter_cgroups() {
+  local hierarchy cgroup
+  mount -t tmpfs -o mode=755 tmpfs "$2/sys/fs/cgroup"
+  # Links such as cpu -> cpu,cpuacct.
+  find /sys/fs/cgroup -maxdepth 1 -type l -exec cp -P -t "$2/sys/fs/cgroup" {} +
+  while read -r hierarchy cgroup; do
+    echo 0 >"$cgroup/cgroup.procs"
+    mkdir -p "$2$hierarchy"
+    mount --bind "$cgroup" "$2$hierarchy"
+  done <"$1/cgroups"
+}
 
 # boot WORK FOLDER SCRIPT [WORD…]: builds the root file system and executes systemd.
 boot() {
@@ -23,7 +65,9 @@ boot() {
   mount --bind "$root/proc/sys" "$root/proc/sys"
   mount -o remount,bind,ro "$root/proc/sys"
   mount --bind "$mnt/proc/sys/net" "$root/proc/sys/net"
-  mount --rbind /sys "$root/sys"
+  # Not recursive: with securityfs, skep would replace and unload the host's AppArmor profile.
+  mount --bind /sys "$root/sys"
+  enter_cgroups "$work" "$root"
   mount -t tmpfs tmpfs "$root/dev"
   for device in null zero full random urandom tty; do
     touch "$root/dev/$device"
@@ -60,22 +104,19 @@ EOF
   cd "$root"
   pivot_root . run/old
   umount -l /run/old
-  exec env -i container=lxc PATH=/usr/sbin:/usr/bin:/sbin:/bin \
+  exec unshare --cgroup env -i container=lxc PATH=/usr/sbin:/usr/bin:/sbin:/bin \
     /lib/systemd/systemd --system --unit=tested.service --log-level=err
 }
 
 [ "$1" != --boot ] || boot "${@:2}"
 need_packages /lib/systemd/systemd:systemd ip:iproute2
-cgroup=/sys/fs/cgroup/systemd/skep-sandbox-$$
-[ -d "${cgroup%/*}" ] || not_run "the systemd sandbox needs cgroup v1 or hybrid"
 work=$(mktemp -d "${TMPDIR:-/tmp}/skepsandbox.XXXXXX")
-trap 'rm -rf "$work"; find "$cgroup" -depth -type d -exec rmdir {} +' EXIT
-mkdir "$cgroup" "$work"/{mnt,result}
+touch "$work/cgroups"
+trap clean_up EXIT
+mkdir "$work"/{mnt,result}
+create_cgroups
 status=0
-(
-  echo "$BASHPID" >"$cgroup/cgroup.procs"
-  exec timeout --kill-after=5 600 unshare --mount --pid --fork --net --uts --ipc --kill-child=KILL \
-    bash "$0" --boot "$work" "$@"
-) || status=$?
+timeout --kill-after=5 600 unshare --mount --pid --fork --net --uts --ipc --kill-child=KILL \
+  bash "$0" --boot "$work" "$@" || status=$?
 cat "$work/result/output"
 [ -e "$work/result/passed" ] || die "${*:2} failed in the sandbox (exit status $status)"
