@@ -119,6 +119,8 @@ stage_vm() {
   tests/vm.sh --freezer
   tests/vm.sh --clock
   tests/vm.sh --wireguard
+  tests/vm.sh --systemd
+  tests/vm.sh --docker
 }
 
 # Builds the static binary of the tree in a directory, and prints the path of a copy.

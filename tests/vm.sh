@@ -4,11 +4,13 @@
 # round, and after each boot the service must run and every acknowledged change must be there; at the end an
 # upgrade, and nothing is left of it all.
 #
-#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep] [--storage|--apparmor|--config|--freezer|--clock|--wireguard]
+#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep]
+#     [--storage|--apparmor|--config|--freezer|--clock|--wireguard|--systemd|--docker]
 #
 # Each of the last options runs its script in tests/vm instead: --storage tests NFS and CIFS volumes, --apparmor the
 # containers' profiles, --config the configuration file under systemd, --freezer the pause of a round, --clock
-# scheduled jobs, and --wireguard the kill switch.
+# scheduled jobs, --wireguard the kill switch, --systemd tests/systemd.sh on cgroup v2, and --docker skep beside
+# Docker, in both installation orders and after a reboot.
 #
 # Takes about 2 GB below target/vm. The processor is emulated; where KVM works, VM_ACCEL=kvm VM_CPU=host makes the
 # boots quicker. The binary is $SKEP_BIN, or that of
@@ -21,7 +23,7 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/machine.sh
 
-arch=amd64 rounds=10 seed=$RANDOM keep= variant= servers=
+arch=amd64 rounds=10 seed=$RANDOM keep= variant= servers= downloads=
 while [ $# -gt 0 ]; do
   case $1 in
   --arch) arch=$2; shift 2 ;;
@@ -31,6 +33,8 @@ while [ $# -gt 0 ]; do
   --apparmor | --config | --freezer | --clock) variant=${1#--}; shift ;;
   --wireguard) variant=wireguard servers=,wireguard-tools; shift ;;
   --storage) variant=storage servers=,nfs-kernel-server,samba; shift ;;
+  # These two share one cached system.
+  --systemd | --docker) variant=${1#--} servers=,python3,binutils,procps downloads=docker.io; shift ;;
   *) die "unknown argument: $1" ;;
   esac
 done
@@ -51,9 +55,11 @@ bin=${SKEP_BIN:-$(ls dist/skep-*-"$processor" 2>/dev/null | head -n 1 || :)}
 [ -x "$bin" ] || die "no binary: cross/build.sh $processor, or set SKEP_BIN"
 
 cache=$top/target/vm boot_seconds_max=${VM_BOOT_SECONDS:-600} disk_mib=1024
+[ "$variant" != docker ] || disk_mib=2048 boot_seconds_max=${VM_BOOT_SECONDS:-1200}
+[ "$variant" != systemd ] || boot_seconds_max=${VM_BOOT_SECONDS:-900}
 packages=systemd,systemd-sysv,dbus,udev,runc,nftables,iproute2,curl,kmod,apparmor
 # The name of the cached system changes with its packages.
-work=$cache/run-$$ system=$cache/system-$arch-$(cksum <<<"$packages$servers" | cut -d" " -f1).tar
+work=$cache/run-$$ system=$cache/system-$arch-$(cksum <<<"$packages$servers$downloads" | cut -d" " -f1).tar
 mkdir -p "$work"
 qemu= foreign= mounted=
 cleanup() {
@@ -69,7 +75,11 @@ system() {
   [ -e "$system" ] && return 0
   say "making the system (a few minutes, once)"
   [ "$arch" = "$(dpkg --print-architecture)" ] || run_foreign
+  # The packages in $downloads and their dependencies go to /srv/packages, for the guest to install.
+  local download='mkdir -p "$1/srv/packages/partial" && APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get -qq install'
+  download+=' --download-only -o Dir::Cache::archives="$1/srv/packages"'
   mmdebstrap --quiet --variant=minbase --architectures="$arch" --skip=check/qemu \
+    ${downloads:+"--customize-hook=$download $downloads"} \
     --include="$packages$servers" \
     "$(. /etc/os-release && echo "${VERSION_CODENAME:-bookworm}")" "$system.new.tar"
   mv "$system.new.tar" "$system"
@@ -101,13 +111,20 @@ initramfs() {
 }
 
 disk() {
-  local root=$work/root unit
+  local root=$work/root unit package
   mkdir -p "$root"
   tar -xf "$system" -C "$root" --exclude='./dev/*'
+  # An emulated processor would need minutes to decompress the packages.
+  [ "$variant" != docker ] || for package in "$root"/srv/packages/*.deb; do
+    dpkg-deb --raw-extract "$package" "$work/package"
+    dpkg-deb -Znone --build "$work/package" "$package" >/dev/null
+    rm -r "$work/package"
+  done
   cp -a "$machine"/root/lib/modules "$root/lib/"
   install -m 755 "$bin" "$root/usr/local/bin/skep"
   install -m 755 tests/vm/guest.sh "$root/usr/local/bin/vmtest"
-  install -m 755 -D -t "$root/usr/local/lib/vmtest" tests/vm/{lib,storage,apparmor,config,freezer,clock,wireguard}.sh
+  install -m 755 -D -t "$root/usr/local/lib/vmtest" tests/vm/*
+  cp --parents tests/systemd.sh tests/lib/{sandbox,tools}.sh "$root/usr/local/lib/vmtest"
   install -m 755 "$machine/root/bin/busybox" "$root/usr/local/bin/busybox"
   printf '%s\n' '/dev/vda / ext4 rw,noatime 0 1' >"$root/etc/fstab"
   echo vm >"$root/etc/hostname"
@@ -218,13 +235,25 @@ lives() {
   qemu=
 }
 
+# Each installation order starts from the fresh disk, and is followed by a reboot.
+docker_boots() {
+  local order
+  mv "$work/disk.img" "$work/fresh.img"
+  for order in docker-first skep-first; do
+    ln -f "$work/fresh.img" "$work/disk.img"
+    lives docker "step=$order"
+    mv "$work/scratch.img" "$work/disk.img"
+    lives docker step=rebooted
+  done
+}
+
 need_machine "$arch"
 system
 initramfs
 disk
 RANDOM=$seed boots=0
 if [ -n "$variant" ]; then
-  lives "$variant"
+  if [ "$variant" = docker ]; then docker_boots; else lives "$variant"; fi
   echo "vm: passed: $arch, $variant ($((SECONDS / 60)) min $((SECONDS % 60)) s)"
   exit
 fi

@@ -49,6 +49,10 @@ poor() {
   said=$(skep init 2>&1) && fail "init on a machine that lacks all: $said"
   [[ $said = *"nothing was changed"* ]] && [ ! -e /var/lib/skep ] && [ ! -e /etc/systemd/system/skep.service ] ||
     fail "a refused init changes something: $said"
+  mv /root/away/overlayfs "$modules/fs"
+  mv /root/away/veth.ko "$modules/drivers/net"
+  mv /root/away/nf_tables.ko "$modules/net/netfilter"
+  /usr/local/lib/vmtest/memory.sh || fail "memory"
   tell "OK poor"
 }
 
@@ -135,7 +139,7 @@ churn() {
 case $phase in
 poor) poor ;;
 first) first ;;
-storage | apparmor | config | freezer | clock | wireguard) "/usr/local/lib/vmtest/$phase.sh" || fail "$phase" ;;
+storage | apparmor | config | freezer | clock | wireguard | systemd | docker) "/usr/local/lib/vmtest/$phase.sh" || fail "$phase" ;;
 again) again; churn ;;
 last) again; gone ;;
 esac

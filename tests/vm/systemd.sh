@@ -1,0 +1,28 @@
+#!/bin/bash
+# Runs in the virtual machine of `tests/vm.sh --systemd`. Runs tests/systemd.sh on cgroup v2, and checks
+# that its sandbox does not change the host, which runs a skep service of its own.
+set -eu
+shopt -s inherit_errexit
+# shellcheck source=tests/vm/lib.sh
+. /usr/local/lib/vmtest/lib.sh
+
+host_state() {
+  find /sys/fs/cgroup -name cgroup.subtree_control -print -exec cat {} \;
+  find /sys/fs/cgroup/system.slice/skep*.service -name cgroup.procs -exec sort {} \;
+  grep cgroup /proc/mounts
+  sort /sys/kernel/security/apparmor/profiles
+}
+
+skep init
+skep service create -d --name web --publish 80:80 skep/hello
+await "the host's service responds" curl -fsS --max-time 5 http://127.0.0.1/
+host_state >/tmp/before
+contains "the host has skep's AppArmor profile" '^skep-default ' "$(cat /tmp/before)"
+
+/usr/local/lib/vmtest/tests/systemd.sh /usr/local/bin/skep
+echo "VMTEST tests/systemd.sh passed"
+
+host_state >/tmp/after
+diff /tmp/before /tmp/after
+curl -fsS --max-time 20 -o /dev/null http://127.0.0.1/
+echo "VMTEST OK systemd"
