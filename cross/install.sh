@@ -167,7 +167,9 @@ install_package() {
   DEBIAN_FRONTEND=noninteractive apt-get "$@" "$work/$file" || die "apt-get could not install $file: see its messages above"
   if service_is_started; then
     validate_config
-    rc-service --nodeps skep restart || die "the new daemon did not start: to roll back, install the previous package"
+    # After `restart` with --nodeps, OpenRC would take the running service for stopped.
+    rc-service --nodeps skep stop
+    rc-service skep start || die "the new daemon did not start: to roll back, install the previous package"
   fi
 }
 

@@ -326,6 +326,7 @@ replaced() { [ "$(daemon_pid)" != "$1" ] && is_supervised; }
 # OpenRC supervises the only daemon, which runs the binary of this release. The container has not restarted.
 assert_supervised() {
   is_supervised || die "OpenRC does not supervise the daemon"
+  [ -L /run/openrc/started/skep ] || die "OpenRC has not recorded the service as started (line ${BASH_LINENO[0]})"
   [ "$(pgrep -f '^[^ ]*skep daemon')" = "$(daemon_pid)" ] || die "several daemons are running"
   cmp "$1"/skep-*-"$(uname -m)" "/proc/$(daemon_pid)/exe"
   skep service ls >/dev/null
