@@ -187,3 +187,32 @@ fn a_forced_restore_of_a_followers_backup_does_not_replace_a_missing_volume() {
     new.ok(&["volume", "release", "--force", "data"]);
     new.wait_running("db", 1);
 }
+
+#[test]
+fn an_old_manager_that_returns_after_its_removal_stops_its_tasks() {
+    let mut cluster = Cluster::new(2);
+    let (old, new) = (&cluster.nodes[0], &cluster.nodes[1]);
+    old.ok(&["init", "--advertise-addr", &address(0)]);
+    create_database(old, "node.role==manager");
+    old.wait_running("db", 1);
+    let (id, file) = (cluster.id(0), path_in(old, "backup"));
+    old.ok(&with_passphrase(old, &["backup", &file]).each_ref().map(String::as_str));
+    cluster.set_link(0, "down");
+    new.ok(&with_passphrase(new, &["restore", &file]).each_ref().map(String::as_str));
+    new.ok(&["node", "rm", "--force", &id]);
+    // The next leader must remember the old manager too.
+    cluster.nodes[1].stop_daemon();
+    cluster.nodes[1].start_daemon();
+    cluster.set_link(0, "up");
+    let old = &mut cluster.nodes[0];
+    let count = |node: &Node, text: &str| node.daemon_log().matches(text).count();
+    for starts in [1, 2] {
+        let is_removed = || count(old, "this node was removed from the swarm") >= starts;
+        old.wait("the old manager knows of its removal", || is_removed().then_some(()));
+        old.wait("its task has stopped", || old.ok(&["ps", "-q"]).is_empty().then_some(()));
+        assert_eq!(count(old, "this node leads the swarm"), 1);
+        old.stop_daemon();
+        old.start_daemon();
+    }
+    assert_eq!(old.ok(&["volume", "ls", "-q"]), "data");
+}

@@ -55,6 +55,8 @@ pub struct Dispatcher {
     sent_states: BTreeMap<NodeId, NodeState>,
     next_probe: Time,
     next_announcement: Time,
+    /// A manager from before a restore may still run.
+    has_former_managers: bool,
     /// When to send the local worker its next leader heartbeat.
     next_heartbeat: Time,
     /// Whether this was the only manager at the last such heartbeat. If so, none is due.
@@ -81,6 +83,7 @@ impl Dispatcher {
             sent_states: BTreeMap::new(),
             next_probe: Time(0),
             next_announcement: Time(0),
+            has_former_managers: !restore::missing_managers(manager.store()).is_empty(),
             next_heartbeat: Time(0),
             sole_manager: None,
             stale_renewals: BTreeMap::new(),
@@ -160,7 +163,7 @@ impl Dispatcher {
     pub fn deadline(&self, now: Time) -> Option<Time> {
         let heartbeat = (self.sole_manager == Some(false)).then_some(self.next_heartbeat);
         let probe = self.detector.nodes_to_probe(now).next().map(|_| self.next_probe);
-        let announce = (self.sessions.len() < self.tracked.len()).then_some(self.next_announcement);
+        let announce = self.has_missing_nodes().then_some(self.next_announcement);
         let (detector, task_log) = (self.detector.deadline(now), self.task_log.deadline());
         [detector, heartbeat, probe, announce, task_log].into_iter().flatten().min()
     }
@@ -353,17 +356,23 @@ impl Dispatcher {
         }
     }
 
+    fn has_missing_nodes(&self) -> bool {
+        self.sessions.len() < self.tracked.len() || self.has_former_managers
+    }
+
     /// Announces this leader to nodes without a session, and probes the unresponsive ones.
     fn contact_missing_nodes(&mut self, now: Time, manager: &Manager, out: &mut Vec<Output>) {
         let store = manager.store();
-        if self.next_announcement <= now && self.sessions.len() < self.tracked.len() {
+        if self.next_announcement <= now && self.has_missing_nodes() {
             let is_restoring = restore::has_missing_nodes(store);
             self.next_announcement =
                 now + if is_restoring { RESTORE_ANNOUNCE_INTERVAL } else { ANNOUNCE_INTERVAL };
             let missing = self.tracked.iter().filter(|node| !self.sessions.contains_key(node));
             let missing = missing.filter_map(|node| store.node(*node));
             out.push(Output::Announce(missing.map(|node| stored_address(node)).collect()));
-            out.extend(restore::missing_managers(store).into_iter().map(Output::RetireManager));
+            let former_managers = restore::missing_managers(store);
+            self.has_former_managers = !former_managers.is_empty();
+            out.extend(former_managers.into_iter().map(Output::RetireManager));
         }
         if self.next_probe > now {
             return;

@@ -152,9 +152,10 @@ pub fn rebuild(
     let epoch = cluster.epoch.max(now.0 / Span::from_secs(1).0).saturating_add(1);
     let mut record = RestoreRecord { index: store.index() + 1, ..RestoreRecord::default() };
     // The backup may come from a restored cluster that still misses some former managers.
-    record
-        .former_managers
-        .extend(missing_managers(store).into_iter().map(|it| (it.node, it.address)));
+    for ManagerAddress { node, address } in missing_managers(store) {
+        record.pending.insert(node);
+        record.former_managers.insert(node, address);
+    }
     let mut objects = vec![Object::Cluster(Box::new(Cluster { epoch, ..cluster.clone() }))];
     for node in store.nodes() {
         record.pending.insert(node.id);
@@ -252,12 +253,18 @@ pub fn has_missing_nodes(store: &Store) -> bool {
     read(store).is_some_and(|it| it.pending.iter().any(|id| store.node(*id).is_some()))
 }
 
-/// The former managers that have not reconnected, with their addresses.
+/// The former managers that have not reconnected, with their addresses. One that the user has
+/// removed may still return, and would lead a second cluster. It is listed until another node has
+/// its address.
 #[must_use]
 pub(crate) fn missing_managers(store: &Store) -> Vec<ManagerAddress> {
     let RestoreRecord { former_managers, pending, .. } = read(store).unwrap_or_default();
     let all = former_managers.into_iter().map(|(node, address)| ManagerAddress { node, address });
-    all.filter(|it| pending.contains(&it.node) && store.node(it.node).is_some()).collect()
+    let may_return = |it: &ManagerAddress| {
+        store.node(it.node).is_some()
+            || store.nodes().all(|node| stored_address(node) != it.address)
+    };
+    all.filter(|it| pending.contains(&it.node) && may_return(it)).collect()
 }
 
 /// Why a service is held, if it is.
