@@ -22,7 +22,6 @@ use crate::host::peers::{
 };
 use crate::host::pki::{Credentials, NodeKey, Trust};
 use crate::logic::manager::wire;
-use crate::model::address::host_of;
 use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
@@ -168,13 +167,13 @@ async fn check_advertised_address(issued: &JoinCredentials) -> Result<(), String
     let is_elsewhere = |it: &&ManagerAddress| it.node == leader.node && it != &leader;
     let Some(advertised) = managers.iter().find(is_elsewhere) else { return Ok(()) };
     let Err(reason) = open_session(credentials, advertised).await else { return Ok(()) };
-    let flag = format!("--advertise-addr {}", host_of(&leader.address));
+    let (reached, advertised) = (&leader.address, &advertised.address);
     Err(format!(
-        "the leader responds at {}, but tells its nodes to use {}, where this node cannot reach it: \
-         {reason}. This node has not joined. If the swarm has one manager, run 'skep init \
-         --force-new-cluster {flag}' there, which keeps all services, and join again. Of several \
-         managers, each needs an --advertise-addr that this node can reach",
-        leader.address, advertised.address
+        "the leader responds at {reached}, but tells its nodes to use {advertised}, where this node \
+         cannot reach it: {reason}. This node has not joined. Each manager must advertise an address \
+         that all nodes can reach. If the swarm has one manager and all its other nodes can reach \
+         {reached}, run 'skep init --force-new-cluster --advertise-addr {reached}' on it, which keeps \
+         all services, and join again. Otherwise give this node a route to {advertised}"
     ))
 }
 

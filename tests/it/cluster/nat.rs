@@ -275,6 +275,7 @@ fn join_fails_until_the_manager_advertises_a_reachable_address() {
     manager.wait("the node is removed", || (states() == "Ready").then_some(()));
 
     let remedy = error.split('\'').nth(1).unwrap();
+    assert!(remedy.ends_with(":2377"), "a manager may use another port: {remedy}");
     run(manager, remedy.strip_prefix("skep ").unwrap());
     manager.wait("the manager has its public address", || {
         let stored = manager.ok(&["node", "inspect", "-f", "{{.Status.Addr}}", "self"]);
@@ -283,4 +284,17 @@ fn join_fails_until_the_manager_advertises_a_reachable_address() {
     worker.ok(&join);
     manager.wait("the worker is ready", || (states() == "Ready\nReady").then_some(()));
     assert_eq!(task_id(manager, "web"), task);
+
+    // Without the flag, a restore advertises the private address again.
+    let id = worker.ok(&["info", "-f", "{{.Swarm.NodeID}}"]);
+    manager.wait("the worker is outbound-only", || {
+        let message = manager.ok(&["node", "inspect", "-f", "{{.Status.Message}}", &id]);
+        message.contains("outbound-only").then_some(())
+    });
+    let file = path_in(manager, "backup");
+    manager.ok(&with_passphrase(manager, &["backup", &file]).each_ref().map(String::as_str));
+    manager.ok(&["leave", "--force"]);
+    let restore = with_passphrase(manager, &["restore", &file]);
+    let output = manager.skep(&restore.each_ref().map(String::as_str));
+    assert!(output.err.contains(&format!("advertises the new address {private}")), "{output:?}");
 }

@@ -26,6 +26,7 @@ use crate::cli::json;
 use crate::cli::output::age;
 use crate::cli::output::atomic_file::AtomicFile;
 use crate::model::encoding::wire::{self, SNAPSHOT_BYTES_MAX};
+use crate::model::engine::node::Node;
 use crate::model::engine::restore::{RestoreStatus, UNCONFIRMED_HEADER};
 use crate::model::engine::swarm::Swarm;
 
@@ -155,10 +156,27 @@ pub(crate) fn restore(args: &Restore, ctx: &mut Context, hooks: &Hooks) -> Resul
         ctx.flush()?;
     }
     print_status(ctx, if args.detach { Duration::ZERO } else { RECONNECT_TIMEOUT })?;
+    if let Some(warning) = address_warning(&ctx.client.get::<Vec<Node>>("/nodes")?, &id) {
+        ctx.print_error(&warning)?;
+    }
     ctx.print_line(
         "\nOther changes since the backup are lost: repeat them, including node removals and token \
          rotations. Then take a new backup. 'skep restore --status' shows the current state.",
     )
+}
+
+/// Warns if workers behind NAT may be unable to follow the manager with this ID to a new address. A
+/// cloud VM has only its private address on its interface.
+fn address_warning(nodes: &[Node], id: &str) -> Option<String> {
+    let address = &nodes.iter().find(|it| it.id == id)?.status.addr;
+    let is_new = nodes.iter().all(|it| it.id == id || it.status.addr != *address);
+    let has_nat = nodes.iter().any(|it| it.status.message.contains("outbound-only"));
+    (is_new && has_nat).then(|| {
+        format!(
+            "WARNING: this manager advertises the new address {address}. If the workers behind NAT \
+             cannot reach it, run 'skep init --force-new-cluster --advertise-addr PUBLIC_IP' here"
+        )
+    })
 }
 
 /// Reads a file of the size that its header states, so endless or foreign input is refused at once.
