@@ -24,9 +24,8 @@ const IP_FORWARD_SYSCTL: &str = "ipv4/ip_forward";
 /// The chain of the daemon's table that drops transit traffic.
 const CHAIN: &str = "skep_transit";
 
-/// The default names of the bridges of Docker and Podman. They also cover an engine that is
-/// installed while the daemon runs.
-const ENGINE_BRIDGES: [&str; 4] = ["docker*", "br-*", "podman*", "cni-podman*"];
+/// The default bridges of Docker and Podman.
+const ENGINE_BRIDGES: [&str; 3] = ["docker", "podman", "cni-podman"];
 
 impl Net {
     /// Enables forwarding if it is disabled.
@@ -58,9 +57,9 @@ impl Net {
         Ok(())
     }
 
-    /// Disables forwarding if skep enabled it, unless another daemon or the user relies on it.
+    /// Disables forwarding if skep enabled it, unless another daemon, Docker or the user relies on it.
     pub(super) fn restore_forwarding(&self) -> Result<()> {
-        if self.drops_transit() {
+        if self.drops_transit() && !has_container_engine() {
             let tables = self.nft.list(&["tables"]).map_err(NetError::Nft)?;
             let mut names =
                 tables.lines().filter_map(|it| it.strip_prefix("table inet ")?.split(' ').next());
@@ -81,13 +80,7 @@ impl Net {
         if !self.drops_transit() {
             return format!("add chain inet {table} {CHAIN}\ndelete chain inet {table} {CHAIN}\n");
         }
-        let exemptions = match docker::boot_link() {
-            // Its networks may have chosen their bridges' names.
-            Some(_) => container_rules("", ""),
-            None => ENGINE_BRIDGES
-                .map(|it| container_rules(&format!("iifname {it:?} "), &format!("oifname {it:?} ")))
-                .concat(),
-        };
+        let containers = container_rules();
         format!(
             r#"table inet {table} {{
 	set bridges {{
@@ -99,7 +92,9 @@ impl Net {
 		iifname "sk*" meta iifkind "veth" accept
 		oifname "sk*" meta oifkind "veth" accept
 		meta iifkind "bridge" add @bridges {{ iif . iif }} iif . oif @bridges accept
-{exemptions}		meta nfproto ipv4 ct direction reply drop comment "for a task that has stopped"
+		meta oifkind "bridge" ct state established,related accept
+		meta oifkind "bridge" ct status dnat accept
+{containers}		meta nfproto ipv4 ct direction reply drop comment "for a task that has stopped"
 		meta nfproto ipv4 counter drop
 	}}
 }}
@@ -147,15 +142,23 @@ impl Net {
     }
 }
 
-/// Accepts the connections of containers on the selected bridges, and those to their published
-/// ports. Other hosts cannot connect to a container's own address.
-fn container_rules(from: &str, to: &str) -> String {
-    format!(
-        r#"		{from}meta iifkind "bridge" accept
-		{to}meta oifkind "bridge" ct state established,related accept
-		{to}meta oifkind "bridge" ct status dnat accept
-"#
-    )
+/// The rules that accept connections from the containers of another engine.
+fn container_rules() -> String {
+    // Docker's networks may have chosen their bridges' names.
+    if docker::boot_link().is_some() {
+        return "\t\tmeta iifkind \"bridge\" accept\n".to_owned();
+    }
+    // The default names cover an engine that is installed while the daemon runs. Docker's are `br-`
+    // and hexadecimal digits. nft matches only prefixes, which must exclude `br-lan` and `br-eth0`.
+    let digits = (0..10).map(|it| format!("br-{it}"));
+    let letters = (0xa0..=0xff).map(|it| format!("br-{it:x}"));
+    let prefixes = ENGINE_BRIDGES.map(str::to_owned).into_iter().chain(digits).chain(letters);
+    prefixes.map(|it| format!("\t\tiifname \"{it}*\" meta iifkind \"bridge\" accept\n")).collect()
+}
+
+/// Whether Docker or Podman has a bridge here. They enable forwarding only when they start.
+fn has_container_engine() -> bool {
+    ENGINE_BRIDGES.iter().any(|name| nix::net::if_::if_nametoindex(&*format!("{name}0")).is_ok())
 }
 
 fn is_enabled() -> Result<bool> {

@@ -113,13 +113,16 @@ fn traffic_within_a_bridge_passes_but_does_not_leave_it() {
             ip link set side0 master br0 && ip link set side1 master br0 && \
             ip addr add 198.51.100.1/24 dev br0");
         assert_reaches(&neighbour.netns(), Ipv4Addr::new(198, 51, 100, 8));
-        assert!(!neighbour.is_routed());
+        for (old, new) in [("br0", "br-lan"), ("br-lan", "br-eth0"), ("br-eth0", "br0")] {
+            sh(&format!("ip link set {old} down && ip link set {old} name {new} up"));
+            assert!(!neighbour.is_routed(), "{new}");
+        }
     });
 }
 
 #[test]
 fn containers_of_docker_keep_their_network_but_stay_private() {
-    for bridge in ["docker0", "br-5f2a0c3d9e71"] {
+    for bridge in ["docker0", "br-5f2a0c3d9e71", "br-e02a0c3d9e71"] {
         in_new_netns(|root| {
             let container = Neighbour::behind_node(root, "0");
             serve(&container.netns(), 80);
@@ -136,6 +139,8 @@ fn containers_of_docker_keep_their_network_but_stay_private() {
             in_netns(&lan, || mesh::tcp_request(Ipv4Addr::new(192, 0, 2, 1), 9000)).unwrap();
             assert_eq!(net.warnings(), [""; 0]);
             assert!(in_netns(&lan, || dial(Ipv4Addr::new(198, 51, 100, 9), 80)).is_none());
+            net.teardown_all().unwrap();
+            assert_eq!(is_forwarding(), bridge == "docker0", "Docker always has that bridge");
         });
     }
 }
