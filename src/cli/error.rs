@@ -22,7 +22,8 @@ pub(crate) enum CliError {
     /// The socket may not be opened by this user.
     #[error(
         "permission denied while trying to connect to the skep daemon socket at {host}\n\
-         Run the command with sudo, or join the group that owns the socket."
+         Run the command with sudo, or join the group that owns the socket. Over ssh, the remote \
+         user must be in that group: see 'skep help remote-deploy'."
     )]
     Permission { host: String },
     /// The host has an unsupported form.

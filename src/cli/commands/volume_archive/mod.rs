@@ -27,7 +27,7 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
     if path.is_some_and(|path| [".gz", ".tgz", ".zst"].iter().any(|end| path.ends_with(end))) {
         return Err(plain("an export is not compressed: omit -o, and pipe it to gzip or zstd"));
     }
-    let target = node::choose(&ctx.client, name, args.node.as_deref())?;
+    let target = node::choose(&ctx.client, name, args.node.as_deref(), false)?;
     if !target.problem.is_empty() {
         error_line(&format!("WARNING: {}", target.problem))?;
     }
@@ -143,7 +143,7 @@ pub(super) fn import(args: &Import, ctx: &mut Context) -> Result<(), CliError> {
     };
     let file = file.map_err(|source| CliError::File { path: source_name.to_owned(), source })?;
     let total = file.metadata().ok().filter(|it| it.is_file()).map(|it| it.len());
-    let target = node::choose(&ctx.client, name, args.node.as_deref())?;
+    let target = node::choose(&ctx.client, name, args.node.as_deref(), true)?;
     if let Some(warning) = target.import_warning(name) {
         error_line(&warning)?;
     }

@@ -32,6 +32,7 @@ pub(super) fn choose(
     client: &Client,
     volume: &str,
     requested: Option<&str>,
+    is_import: bool,
 ) -> Result<Target, CliError> {
     let Info { name: hostname, swarm, .. } = client.get("/info")?;
     if !swarm.control_available || !swarm.error.is_empty() {
@@ -75,7 +76,7 @@ pub(super) fn choose(
         return Err(plain(format!(
             "volume {volume:?} cannot be reached on {hostname}, which is {state}: choose another \
              node with --node{}",
-            if has_claim { &release } else { "" }
+            if has_claim && is_import { &release } else { "" }
         )));
     }
     let own = copies.iter().find(|copy| copy.node_id == id);
