@@ -14,6 +14,7 @@ use crate::logic::mesh::RecordKey;
 use crate::logic::orchestrator::{ORPHAN_AFTER, status};
 use crate::logic::raft::io::{Recovered, Ticket, Write};
 use crate::logic::restore::FenceRecord;
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::name::Name;
 use crate::model::node::{NodeDescription, NodeState, Role};
@@ -482,6 +483,9 @@ fn a_node_that_returns_on_a_full_disk_is_no_longer_recorded_as_absent() {
         let mut harness = Harness::new();
         let is_absent =
             |it: &Harness| FenceRecord::read(it.manager.store()).absent.contains_key(&WORKER);
+        harness.manager.config.feature_level = FEATURE_LEVEL;
+        harness.send_command(8, Command::FinalizeUpgrade(FEATURE_LEVEL));
+        harness.now = harness.now + Span::from_secs(60);
         // As after a restart, this leader has had no session with the worker.
         harness.step(Input::WorkerLeft { node: WORKER });
         harness.manager.leader.joined.remove(&WORKER);
