@@ -210,7 +210,7 @@ fn an_old_manager_that_returns_after_its_removal_stops_its_tasks() {
         let is_removed = || count(old, "this node was removed from the swarm") >= starts;
         old.wait("the old manager knows of its removal", || is_removed().then_some(()));
         old.wait("its task has stopped", || old.ok(&["ps", "-q"]).is_empty().then_some(()));
-        assert_eq!(count(old, "this node leads the swarm"), 1);
+        assert_eq!(count(old, "this node is no longer the leader"), starts);
         old.stop_daemon();
         old.start_daemon();
     }
