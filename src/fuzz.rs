@@ -10,21 +10,30 @@ use std::path::Path;
 
 use serde_json::json;
 
+use crate::api::convert::{service, service_request};
+use crate::api::version::API_VERSION;
 use crate::archive::{self, TarStream};
 use crate::base::time::Wall;
+use crate::base::{duration, text_file, units};
 use crate::cli::output::template::Template;
 use crate::compose::load::{Options, load};
 use crate::compose::print::{Format, print};
 use crate::compose::project::Files;
 use crate::compose::translate::translate;
+use crate::host::transfer::{FrameReader, write_frame};
+use crate::logic::manager::io::View;
 use crate::logic::manager::wire as manager_wire;
 use crate::logic::restore::{self, LocalState};
 use crate::logic::store::Store;
 use crate::logic::{codec, raft, template};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::wire;
+use crate::model::image::reference::Reference;
+use crate::model::network::Subnet;
 use crate::model::node::Node;
 use crate::model::protocol::{arp, control, peer, relay, tunnel};
+use crate::model::security::join_token::JoinToken;
+use crate::model::service::Schedule;
 
 /// A function that checks one input.
 pub type Target = fn(&[u8]);
@@ -38,10 +47,13 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("dns", dns),
     ("gossip", crate::host::gossip::fuzz::gossip),
     ("http", crate::api::front::fuzz::http),
+    ("json", json),
     ("rpc", rpc),
     ("tar", tar),
     ("template", templates),
+    ("transfer", transfer),
     ("tunnel", tunnel),
+    ("values", values),
 ];
 
 /// The election of the floating IP's holder.
@@ -102,6 +114,15 @@ fn dns(packet: &[u8]) {
     crate::proxy::fuzz_dns(packet);
 }
 
+/// A service spec of the API. A client must be able to send back what it reads.
+fn json(bytes: &[u8]) {
+    let parse = |spec| service_request::parse(spec, &View::default(), &mut Vec::new());
+    let Ok(Ok(spec)) = serde_json::from_slice(bytes).map(parse) else { return };
+    let read = serde_json::to_vec(&service::spec(&spec.into_spec(), API_VERSION));
+    let again = read.and_then(|it| serde_json::from_slice(&it)).map(parse);
+    assert!(matches!(again, Ok(Ok(_))), "{again:?}");
+}
+
 /// Frames between daemons, the payloads that they carry, and messages between daemon and proxy.
 fn rpc(bytes: &[u8]) {
     if let Ok((frame, _rest)) = wire::split(bytes, bytes.len())
@@ -150,6 +171,36 @@ fn templates(bytes: &[u8]) {
         let value = json!({"ID": "é1", "N": -7, "L": [1, "b", null], "M": {"k": {"X": 1.5}}});
         black_box(template.execute(value, "swarm.Service").is_ok());
     }
+}
+
+/// The frames of volume moves, standby rounds and restore points.
+fn transfer(mut bytes: &[u8]) {
+    let mut reader = FrameReader::new(&mut bytes);
+    while let Ok(message) = reader.read() {
+        let mut frame = Vec::new();
+        assert!(write_frame(&mut frame, &message, reader.data()).is_ok());
+        assert_eq!(FrameReader::new(&mut frame.as_slice()).read().ok(), Some(message));
+    }
+}
+
+/// The values of flags. A schedule is followed by a line with its time zone's rule.
+fn values(bytes: &[u8]) {
+    let Ok(text) = text_file::decode(bytes) else { return };
+    let (text, zone_rule) = text.split_once('\n').unwrap_or((&text, "UTC0"));
+    black_box([
+        duration::parse_duration(text).is_ok(),
+        units::parse_ram(text).is_ok(),
+        units::parse_cpus(text).is_ok(),
+        units::parse_int(text).is_ok(),
+        text.parse::<JoinToken>().is_ok(),
+        text.parse::<Reference>().is_ok(),
+        text.parse::<Subnet>().is_ok(),
+    ]);
+    let (expression, zone_rule) = (text.to_owned(), zone_rule.to_owned());
+    let schedule = Schedule { expression, zone: String::new(), zone_rule };
+    // Half an hour before clocks go back in Europe.
+    let time = Wall(1_824_942_600_000_000);
+    assert!(schedule.next_after(time).is_none_or(|next| next > time));
 }
 
 /// Relay and tunnel frames. The latter must decode alike wherever the bytes are split.

@@ -27,7 +27,7 @@ build() {
     cargo build --quiet --locked --package skep --features fuzzing --example fuzz
 }
 
-# Writes every golden message and sample Compose file into the directory $1.
+# Writes every golden message, sample Compose file and service spec into the directory $1.
 write_seeds() {
   python3 - "$1" <<'PYTHON'
 import hashlib, pathlib, re, sys
@@ -35,7 +35,8 @@ data, seeds = pathlib.Path("tests/data"), pathlib.Path(sys.argv[1])
 texts = [file.read_text() for file in (data / "wire").iterdir()]
 texts += [re.sub(r"\s", "", text) for text in texts]
 found = [bytes.fromhex(word) for text in texts for word in re.findall(r"\b(?:[0-9a-f]{2}){3,}\b", text)]
-for seed in found + [file.read_bytes() for file in (data / "compose").rglob("*.yaml")]:
+samples = [*(data / "compose").rglob("*.yaml"), *(data / "api").glob("*.json")]
+for seed in found + [file.read_bytes() for file in samples]:
     (seeds / hashlib.sha256(seed).hexdigest()).write_bytes(seed)
 PYTHON
 }
