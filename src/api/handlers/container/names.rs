@@ -40,10 +40,15 @@ pub(in crate::api::handlers) fn lookup<'a>(
     if is_service(view, name) {
         return Err(no_container(name));
     }
-    task::lookup_in(&view.tasks, name).map_err(|error| match error.status {
+    let task = task::lookup_in(&view.tasks, name).map_err(|error| match error.status {
         404 => no_container(name),
         _ => error,
-    })
+    })?;
+    // A worker's view has no services, so `db` may be the name of one that runs elsewhere.
+    if view.services.is_empty() && name.len() < 4 && name.starts_with(char::is_alphabetic) {
+        return Err(no_container(&format!("{name} (type at least four characters of an ID)")));
+    }
+    Ok(task)
 }
 
 pub(super) fn is_service(view: &View, name: &str) -> bool {
@@ -88,4 +93,21 @@ fn ambiguous(name: &str, tasks: &[&Task]) -> ApiError {
     ApiError::invalid(format!(
         "container {name} is ambiguous ({count} matches found): use one of {choices}"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::fixture;
+
+    #[test]
+    fn a_short_word_is_an_id_prefix_only_if_all_services_are_known() {
+        let task = |id: &str| Task { id: format!("{id:0<25}").parse().unwrap(), ..fixture::task() };
+        let worker = View { tasks: vec![task("db12").into(), task("3f").into()], ..View::default() };
+        let manager = View { services: vec![fixture::service().into()], ..worker.clone() };
+        for (name, on_worker) in [("db", false), ("db1", false), ("db12", true), ("3f", true)] {
+            assert_eq!(lookup(&worker, name).is_ok(), on_worker, "{name}");
+            assert!(lookup(&manager, name).is_ok(), "{name}");
+        }
+    }
 }
