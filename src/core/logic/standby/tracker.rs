@@ -225,7 +225,7 @@ impl Tracker {
         }
         let unfenced = self.plan.unfenced.as_ref().filter(|_| goal != Goal::Promotion);
         if let Some(since) = self.health.absent_since.filter(|_| unfenced.is_none()) {
-            self.waiting = Some("the leases of the tasks have yet to expire".to_owned());
+            self.waiting = Some("the unreachable node may still run the tasks".to_owned());
             let contact = cx.leader.last_contact(holder).unwrap_or(since);
             if !cx.is_due(contact + LEASE + LEASE_MARGIN) {
                 return Vec::new();
