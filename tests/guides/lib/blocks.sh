@@ -23,17 +23,11 @@ take_block() {
   block_name=${page##*/}:${files[0]##*/}
 }
 
-# Lists a block that the test cannot run.   usage: skip_block TEXT REASON
-skip_block() {
-  take_block "$1"
-  say "not run: $block_name: $2"
-}
-
 check_all_blocks_used() {
   local file
   open_guide "$1"
   for file in "$blocks"/*; do
-    [ -n "${used_blocks[$file]:-}" ] || die "$1.md:${file##*/}: the test neither runs nor skips this block"
+    [ -n "${used_blocks[$file]:-}" ] || die "$1.md:${file##*/}: the test does not run this block"
   done
 }
 
