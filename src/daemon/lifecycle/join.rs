@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_io::Timer;
 
+use super::join_checks::{check_addresses, withdraw};
 use crate::base::error_chain;
 use crate::daemon::error::RequestError;
 use crate::daemon::host::Host;
@@ -17,14 +18,12 @@ use crate::daemon::storage::identity::{self, Identity};
 use crate::daemon::storage::node_files::{self, StoredGossip};
 use crate::host::net::address;
 use crate::host::os::clock;
-use crate::host::peers::{
-    self, Clocks, Connection, DialError, Endpoint, ExpectedPeer, JoinCredentials, PORT, resolve,
-};
-use crate::host::pki::{Credentials, NodeKey, Trust};
+use crate::host::peers::{self, DialError, JoinCredentials, PORT, resolve};
+use crate::host::pki::{Credentials, NodeKey};
 use crate::logic::manager::wire;
 use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::node::Role;
-use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
+use crate::model::protocol::peer::Refusal;
 use crate::model::security::join_token::JoinToken;
 
 /// Join timeout, the same as Docker's.
@@ -32,9 +31,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum number of leader redirects to follow per manager.
 const REDIRECTS_MAX: usize = 4;
-
-/// Timeout for notifying the cluster that the node failed to start.
-const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retry delay while the managers have no leader.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -120,7 +116,7 @@ impl Host {
             *attempt = None;
         }
         let issued = response?;
-        if let Err(reason) = Box::pin(check_advertised_address(&issued)).await {
+        if let Err(reason) = Box::pin(check_addresses(&issued, &advertise, &listen)).await {
             withdraw(&issued.credentials, std::slice::from_ref(&issued.leader)).await;
             // Not retryable, because each attempt would add a node and remove it again.
             return Err(RequestError::JoinRefused(reason));
@@ -158,23 +154,6 @@ impl Host {
         issued.credentials.write(self.data.path(), None).map_err(|err| failed(&err))?;
         self.persist_identity(node_identity)
     }
-}
-
-/// Verifies that this node reaches the leader at its advertised address, which all later
-/// connections use. A cloud VM has only its private address on its interface.
-async fn check_advertised_address(issued: &JoinCredentials) -> Result<(), String> {
-    let JoinCredentials { credentials, managers, leader, .. } = issued;
-    let is_elsewhere = |it: &&ManagerAddress| it.node == leader.node && it != &leader;
-    let Some(advertised) = managers.iter().find(is_elsewhere) else { return Ok(()) };
-    let Err(reason) = open_session(credentials, advertised).await else { return Ok(()) };
-    let (reached, advertised) = (&leader.address, &advertised.address);
-    Err(format!(
-        "the leader responds at {reached}, but tells its nodes to use {advertised}, where this node \
-         cannot reach it: {reason}. This node has not joined. Each manager must advertise an address \
-         that all nodes can reach. If the swarm has one manager and all its other nodes can reach \
-         {reached}, run 'skep init --force-new-cluster --advertise-addr {reached}' on it, which keeps \
-         all services, and join again. Otherwise give this node a route to {advertised}"
-    ))
 }
 
 /// Tries each manager in turn and follows leader redirects. Retries while there is no leader,
@@ -248,53 +227,6 @@ const fn is_final(err: &DialError) -> bool {
     )
 }
 
-/// Asks the leader to remove a node that joined but cannot start. If this fails, an operator must
-/// remove the node.
-async fn withdraw(credentials: &Credentials, managers: &[ManagerAddress]) {
-    let notify = async {
-        for manager in managers {
-            match send_going_down(credentials, manager).await {
-                Ok(()) => return true,
-                Err(err) => log::debug!("node {}: {err}", manager.node),
-            }
-        }
-        false
-    };
-    if peers::with_timeout(WITHDRAW_TIMEOUT, Box::pin(notify)).await != Some(true) {
-        log::warn!("cannot notify the swarm that this node abandoned its join: remove it there");
-    }
-}
-
-async fn send_going_down(
-    credentials: &Credentials,
-    manager: &ManagerAddress,
-) -> Result<(), String> {
-    let mut connection = open_session(credentials, manager).await?.map_err(|it| it.to_string())?;
-    let sent = connection.sender.send(&Message::ShuttingDown).await;
-    sent.map_err(|err| error_chain::format(&err))?;
-    connection.sender.close().await;
-    Ok(())
-}
-
-/// Connects to a manager without registering. Fails unless that manager accepts or refuses.
-async fn open_session(
-    credentials: &Credentials,
-    manager: &ManagerAddress,
-) -> Result<Result<Connection, Refusal>, String> {
-    let trust =
-        Trust::new(credentials.roots().to_vec()).map_err(|err| error_chain::format(&err))?;
-    let endpoint = Endpoint::new(credentials, trust, Clocks::default());
-    let endpoint = endpoint.map_err(|err| error_chain::format(&err))?;
-    let addresses = resolve(&manager.address).await.map_err(|err| error_chain::format(&err))?;
-    let address = addresses.first().ok_or("no address")?;
-    let dialled = endpoint.dial(*address, ExpectedPeer::Node(manager.node), Call::Session);
-    match Box::pin(dialled).await {
-        Ok(call) => Ok(Ok(call.connection)),
-        Err(DialError::Refused { refusal, .. }) => Ok(Err(refusal)),
-        Err(err) => Err(error_chain::format(&err)),
-    }
-}
-
 enum JoinError {
     Resolve(peers::ResolveError),
     Dial(DialError),
@@ -355,10 +287,10 @@ mod tests {
 
     use super::*;
     use crate::base::id::{ClusterId, NodeId};
-    use crate::host::peers::Listener;
-    use crate::host::pki::SigningRequest;
+    use crate::host::peers::{Clocks, Endpoint, Listener};
+    use crate::host::pki::{SigningRequest, Trust};
     use crate::model::node::Availability;
-    use crate::model::protocol::peer::Joined;
+    use crate::model::protocol::peer::{Joined, Message};
     use crate::model::security::join_token::JoinSecret;
 
     /// The first attempt succeeded but its response was lost, and the node was then removed.

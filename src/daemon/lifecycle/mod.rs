@@ -5,6 +5,7 @@
 
 mod enter;
 mod join;
+mod join_checks;
 mod leave;
 mod locked;
 mod restore;

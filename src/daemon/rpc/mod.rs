@@ -39,6 +39,7 @@ use async_channel::Sender;
 use crate::base::collections::BTreeMap;
 
 pub(crate) use self::calls::http::ContainerQuery;
+pub(crate) use self::calls::reachability::dial_back;
 pub(crate) use self::directory::Hints;
 use self::directory::ManagerDirectory;
 pub(crate) use self::event::{

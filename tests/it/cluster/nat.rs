@@ -250,6 +250,18 @@ fn a_worker_behind_nat_returns_to_a_restored_manager() {
     assert_eq!(task_id(manager, "a"), task);
 }
 
+#[test]
+fn a_node_behind_nat_cannot_join_as_a_manager() {
+    let cluster = Cluster::swarm(&[]);
+    let (manager, home) = (&cluster.nodes[0], Home::new(&cluster, 1, 1));
+    let (node, token) = (&home.nodes[0], manager.ok(&["join-token", "-q", "manager"]));
+    let error = node.fails(&["join", "--token", &token, &address(0)]).err;
+    assert!(error.contains("cannot connect to this node on port 2377/tcp"), "{error}");
+    let count = || manager.ok(&["node", "ls", "-q"]).lines().count();
+    manager.wait("the node is removed", || (count() == 1).then_some(()));
+    join(manager, node);
+}
+
 /// As on a cloud VM, the manager's interface has a private address, and 1:1 NAT a public one.
 #[test]
 fn join_fails_until_the_manager_advertises_a_reachable_address() {

@@ -1,4 +1,4 @@
-//! The RPC with which a worker finds out whether managers can connect to it.
+//! The RPC with which a node finds out whether managers can connect to it.
 //!
 //! A worker that they cannot connect to, because of NAT or a firewall, marks its description as
 //! outbound-only. The managers then relay for it. Only a failed TCP connection, or an answer from
@@ -16,7 +16,7 @@ use crate::daemon::rpc::directory::SessionLeader;
 use crate::daemon::rpc::{RpcEvent, Shared};
 use crate::host::net::address;
 use crate::host::peers::{
-    AuthorizedCall, ConnectionError, DialError, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
+    AuthorizedCall, ConnectionError, DialError, Endpoint, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
 };
 use crate::model::address::advertised_or_source;
 use crate::model::protocol::peer::{Call, Message, Refusal};
@@ -87,15 +87,23 @@ pub(crate) async fn probe(shared: &Shared, leader: SessionLeader) -> Option<bool
 /// Returns this node's RPC address on its LAN if the leader cannot connect to it.
 async fn request(shared: &Shared, leader: SessionLeader) -> Result<Option<SocketAddr>, String> {
     let advertise = shared.directory.lock().advertise.clone();
-    let dial =
-        shared.endpoint.dial(leader.address, ExpectedPeer::Node(leader.node), Call::Reachability);
+    if dial_back(&shared.endpoint, (leader.node, leader.address), advertise).await? {
+        return Ok(None);
+    }
+    Ok(Some(lan_address(shared, leader).ok_or("this node has no address")?))
+}
+
+/// Returns whether a manager can connect to this node, which advertises `advertise`.
+pub(crate) async fn dial_back(
+    endpoint: &Endpoint,
+    (manager, address): (NodeId, SocketAddr),
+    advertise: String,
+) -> Result<bool, String> {
+    let dial = endpoint.dial(address, ExpectedPeer::Node(manager), Call::Reachability);
     let dialled = Box::pin(dial).await;
     let mut connection = dialled.map_err(|err| error_chain::format(&err))?.connection;
     match connection.request(&Message::DialBack(advertise), RESPONSE_TIMEOUT).await {
-        Ok(Message::DialBackResult(true)) => Ok(None),
-        Ok(Message::DialBackResult(false)) => {
-            Ok(Some(lan_address(shared, leader).ok_or("this node has no address")?))
-        }
+        Ok(Message::DialBackResult(is_reachable)) => Ok(is_reachable),
         Ok(other) => Err(ConnectionError::Unexpected(other.kind()).to_string()),
         Err(err) => Err(error_chain::format(&err)),
     }
