@@ -37,6 +37,7 @@ use crate::daemon::sessions::worker::WorkerConnection;
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::identity::Identity;
 use crate::daemon::storage::log_thread::LogEvent;
+use crate::daemon::storage::node_files;
 use crate::host::net::address;
 use crate::host::pki::Authority;
 use crate::logic::manager::{self, Manager};
@@ -45,7 +46,7 @@ use crate::logic::node::{self, Node};
 use crate::logic::worker::{self, queue};
 use crate::logic::worker_session::ShutdownReason;
 use crate::model::cluster::BootstrapOptions;
-use crate::model::protocol::peer::ManagerAddress;
+use crate::model::protocol::peer::{ManagerAddress, Refusal};
 use crate::model::security::unlock_key::UnlockKey;
 
 /// Maximum number of events handled before the node advances.
@@ -169,6 +170,9 @@ impl EventLoop {
     /// Runs until the daemon stops or the node leaves.
     pub(crate) async fn run(mut self, events: &Receiver<Event>) -> (Threads, Exit) {
         self.call(Node::start);
+        if node_files::is_log_retired(&self.host.data) {
+            self.step(Input::SessionRefused(Refusal::Removed));
+        }
         self.update_proxy_identity();
         // Nothing has watched the addresses while the node was locked.
         self.refresh_interfaces();

@@ -4,10 +4,12 @@ use super::{EventLoop, Exit, known_nodes};
 use crate::daemon::manager::callers;
 use crate::daemon::sessions::leader::LeaderSessions;
 use crate::daemon::storage::log_thread::Persist;
+use crate::daemon::storage::node_files;
 use crate::logic::manager;
 use crate::logic::node::io::{Input, Output, SecurityOutput};
 use crate::logic::node::quorum;
 use crate::logic::worker::{self, queue};
+use crate::model::protocol::peer::Refusal;
 
 impl EventLoop {
     pub(super) fn perform_all(&mut self, outputs: Vec<Output>) {
@@ -79,6 +81,12 @@ impl EventLoop {
                 return self.connection.end(reason, &self.rpc).map(Input::Session);
             }
             Output::SessionRefusal(refusal) => {
+                if refusal == Some(Refusal::Removed)
+                    && manager.is_some_and(|it| it.raft().is_retired())
+                {
+                    let result = node_files::retire_log(&self.host.data);
+                    log_err_chain!(error, result, "cannot record this manager's removal");
+                }
                 self.shared.set_session_rejection(refusal.map(|it| it.to_string()))
             }
             Output::Describe(description) => {

@@ -65,9 +65,13 @@ impl UnlockedState {
                 host.clear_raft_log()?;
                 (credentials, None, None)
             }
+            Ok(credentials) if node_files::is_log_retired(&host.data) => (credentials, None, None),
             Ok(credentials) => (credentials, None, Some(open_manager()?)),
             // Only a manager can issue a certificate.
-            Err(problem) if node_files::has_seen_cluster(&host.data) && !host.has_raft_log() => {
+            Err(problem)
+                if node_files::has_seen_cluster(&host.data)
+                    && (!host.has_raft_log() || node_files::is_log_retired(&host.data)) =>
+            {
                 return Err(Remedy::ResetNode.refuse(&host.data, problem));
             }
             Err(problem) => {

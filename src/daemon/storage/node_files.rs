@@ -102,6 +102,21 @@ pub(crate) fn write_virtual_ips(
     write(&virtual_ips_path(data), Kind::VIRTUAL_IPS, VIRTUAL_IPS_VERSION, records)
 }
 
+/// An empty file beside the Raft log, so that it is deleted with the log.
+fn retired_path(data: &DataRoot) -> PathBuf {
+    data.raft().join("retired")
+}
+
+/// Records that a newer epoch has replaced the Raft log, and has removed this node. Such a node gets
+/// no worker's certificate, so after a restart it would lead its old cluster again.
+pub(crate) fn retire_log(data: &DataRoot) -> Result<(), StateFileError> {
+    state_file::replace_bytes(&retired_path(data), &[])
+}
+
+pub(crate) fn is_log_retired(data: &DataRoot) -> bool {
+    retired_path(data).exists()
+}
+
 /// Whether this node's cluster has existed, which is not so during an unfinished `init`. These
 /// files come from a join or from committed state, so even a damaged one proves it.
 pub(crate) fn has_seen_cluster(data: &DataRoot) -> bool {

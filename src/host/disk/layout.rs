@@ -6,7 +6,7 @@
 //! ```text
 //! DATA_ROOT/lock       held by the root's one daemon
 //!           node/      identity, credentials, autolock vault, peers, gossip keys, fence, claims, VIPs
-//!           raft/      log segments and the number of the newest, snapshots, key, disk reserve
+//!           raft/      log segments, the newest's number, snapshots, key, disk reserve, `retired`
 //!           tasks/ID/  assignment, writable layer, exit record, container log
 //!           sealed/    encrypted secrets, configs and registry credentials; absent with autolock
 //!           images/    image records, blobs, unpacked layers

@@ -205,14 +205,23 @@ fn an_old_manager_that_returns_after_its_removal_stops_its_tasks() {
     cluster.nodes[1].start_daemon();
     cluster.set_link(0, "up");
     let old = &mut cluster.nodes[0];
-    let count = |node: &Node, text: &str| node.daemon_log().matches(text).count();
-    for starts in [1, 2] {
-        let is_removed = || count(old, "this node was removed from the swarm") >= starts;
+    let wait_for_removal = |old: &Node| {
+        let is_removed = || old.skep(&["info"]).err.contains("this node was removed");
         old.wait("the old manager knows of its removal", || is_removed().then_some(()));
         old.wait("its task has stopped", || old.ok(&["ps", "-q"]).is_empty().then_some(()));
-        assert_eq!(count(old, "this node is no longer the leader"), starts);
-        old.stop_daemon();
-        old.start_daemon();
-    }
+    };
+    wait_for_removal(old);
+    old.stop_daemon();
+    // The leader cannot tell it again.
+    cluster.set_link(0, "down");
+    let old = &mut cluster.nodes[0];
+    old.start_daemon();
+    wait_for_removal(old);
+    assert_eq!(old.daemon_log().matches("this node leads the swarm").count(), 1);
     assert_eq!(old.ok(&["volume", "ls", "-q"]), "data");
+    old.ok(&["leave"]);
+    old.ok(&["init", "--advertise-addr", "127.0.0.1"]);
+    old.stop_daemon();
+    old.start_daemon();
+    assert_eq!(old.ok(&["info", "-f", "{{.Swarm.ControlAvailable}}"]), "true");
 }
