@@ -284,6 +284,19 @@ fn a_stateful_service_is_held_if_its_task_was_stopped_but_not_if_it_was_replaced
 }
 
 #[test]
+fn a_task_keeps_its_address_while_it_is_stopping() {
+    for (state, addresses) in [(TaskState::Running, 1), (TaskState::Shutdown, 0)] {
+        let mut reported = Task { desired: TaskState::Shutdown, ..task(10, 2) };
+        reported.status.state = state;
+        let mut store = restored(Vec::new());
+        reconnect(&mut store, 2, vec![reported]);
+        let stored = store.task(TaskId::new(10)).unwrap();
+        assert_eq!((stored.desired, stored.status.state), (TaskState::Shutdown, state));
+        assert_eq!(stored.addresses.len(), addresses);
+    }
+}
+
+#[test]
 fn a_task_with_the_address_of_a_confirmed_task_is_not_kept() {
     let mut store = restored(Vec::new());
     reconnect(&mut store, 2, vec![task(10, 2)]);

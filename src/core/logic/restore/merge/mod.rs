@@ -188,6 +188,11 @@ impl Merge {
                 Some(local) if local.is_active() => {}
                 // The restart policy decides what follows, once the node has reported the status.
                 Some(local) if local.should_run() && !has_successor => {}
+                // The container keeps its address until the node reports that it has stopped.
+                Some(local) if local.has_running_container() => {
+                    self.stop_task(task.id);
+                    self.hold_if_stateful(&task);
+                }
                 Some(_) | None => {
                     self.end_task(&task);
                     self.hold_if_stateful(&task);
