@@ -159,6 +159,15 @@ impl World {
             if unfinished && !serving.keys().all(|id| self.is_task_running(*id)) {
                 return true;
             }
+            // Such a task may also be unhealthy, which `no_unhealthy_task_serves` checks.
+            let is_fallback = |task: &Arc<Task>| {
+                task.spec.container.options.keep_unhealthy
+                    && task.is_active()
+                    && (task.status.is_unhealthy() || task.status.state == TaskState::Starting)
+            };
+            if unfinished && store.tasks_of_service(service.id).any(is_fallback) {
+                return true;
+            }
             service.ports.iter().filter(ingress).all(|port| {
                 let key = ListenKey::any(port.published, port.protocol);
                 self.machines.iter().all(|it| {
