@@ -297,6 +297,21 @@ fn a_task_keeps_its_address_while_it_is_stopping() {
 }
 
 #[test]
+fn a_task_that_must_not_run_twice_is_not_kept_beside_a_confirmed_one() {
+    for (is_confirmed, is_kept) in [(false, true), (true, false)] {
+        let mut store = restored(Vec::new());
+        if is_confirmed {
+            reconnect(&mut store, 2, vec![task(10, 2)]);
+        }
+        let mut late = Task { addresses: Vec::new(), ..task(11, 3) };
+        late.spec.container.mounts.clear();
+        late.spec.on_disconnect = crate::model::service::OnDisconnect::Stop;
+        reconnect(&mut store, 3, vec![late]);
+        assert_eq!(active(&store).contains(&TaskId::new(11)), is_kept);
+    }
+}
+
+#[test]
 fn a_task_with_the_address_of_a_confirmed_task_is_not_kept() {
     let mut store = restored(Vec::new());
     reconnect(&mut store, 2, vec![task(10, 2)]);

@@ -45,8 +45,8 @@ use crate::model::object::{Meta, Object};
 use crate::model::restore::RestoreRecord;
 use crate::model::security::cluster_trust::{self, ClusterTrust};
 use crate::model::service::{
-    EndpointSpec, JobStatus, Mode, Port, PublishMode, Service, ServiceSpec, UpdateState,
-    UpdateStatus,
+    EndpointSpec, JobStatus, Mode, OnDisconnect, Port, PublishMode, Service, ServiceSpec,
+    UpdateState, UpdateStatus,
 };
 use crate::model::task::{Address, Task, TaskState};
 use crate::model::volume::Claim;
@@ -316,6 +316,12 @@ impl Merge {
         let known = self.service_of(&task);
         let is_stateful =
             known.as_ref().is_some_and(|it| !claimed_data(&it.spec, &task).is_empty());
+        if let Some(service) = known.as_ref().filter(|_| !is_stateful)
+            && task.spec.on_disconnect == OnDisconnect::Stop
+            && self.is_slot_taken(service.id, &task)
+        {
+            return Err("its slot has another task, and it must not run twice".to_owned());
+        }
         if let Some(service) = &known {
             // This stops the tasks on an older copy, which may have the task's address.
             (task.service, task.service_name) = (service.id, service.spec.name.clone());
@@ -377,6 +383,20 @@ impl Merge {
         Ok(())
     }
 
+    /// Whether the task comes from the backup, and its node has yet to say that it still runs.
+    fn is_unconfirmed(&self, task: &Task) -> bool {
+        task.meta.version < self.record.index
+            && task.node.is_none_or(|it| self.record.pending.contains(&it))
+    }
+
+    /// Whether another node runs this replica.
+    fn is_slot_taken(&self, service: ServiceId, task: &Task) -> bool {
+        let is_elsewhere = |it: &Task| it.is_assigned() && it.node != task.node;
+        let mut tasks = self.store.tasks_of_slot(service, task.slot);
+        task.slot > 0
+            && tasks.any(|it| it.is_active() && is_elsewhere(it) && !self.is_unconfirmed(it))
+    }
+
     fn active_slots(&self, service: ServiceId) -> u64 {
         let active = self.store.tasks_of_service(service).filter(|it| it.is_active());
         active.map(|it| it.slot).collect::<BTreeSet<_>>().len() as u64
@@ -420,11 +440,9 @@ impl Merge {
             return Ok(());
         }
         let is_stale = |task: &Arc<Task>| {
-            let is_unconfirmed = task.node.is_none_or(|it| self.record.pending.contains(&it));
             let service = self.store.service(task.service);
             let is_stateless = service.is_none_or(|it| claimed_data(&it.spec, task).is_empty());
-            (task.meta.version < self.record.index && is_unconfirmed)
-                || (has_priority && (is_stateless || !task.should_run()))
+            self.is_unconfirmed(task) || (has_priority && (is_stateless || !task.should_run()))
         };
         let holder = holder.filter(is_stale);
         let holder = holder.ok_or_else(|| format!("its address {address} is in use"))?;
