@@ -9,6 +9,7 @@ use skep::logic::node::io::Input;
 use skep::logic::raft::io::Members;
 use skep::logic::worker_session as sio;
 use skep::model::cluster::BootstrapOptions;
+use skep::model::node::Role;
 
 use super::certificates::Credentials;
 use super::connections::Side;
@@ -366,8 +367,21 @@ impl World {
                 && members.voters.len() == managers().count()
                 && managers().all(|it| members.voters.contains(&it.id))
         };
+        // The leader cannot know that a voter has just died when it removes another.
+        let is_demoted = |node| {
+            let mut pending =
+                self.clients.iter().filter_map(|it| Some(&it.current.as_ref()?.command));
+            self.reference.store.node(node).is_some_and(|it| it.spec.role == Role::Worker)
+                || pending.any(|it| match it {
+                    mio::Command::UpdateNode { id, spec, .. } => {
+                        *id == node && spec.role == Role::Worker
+                    }
+                    _ => false,
+                })
+        };
         managers().count() > 2
             && self.machines[machine].is_manager
+            && !managers().any(|it| is_demoted(it.id))
             && managers().all(|it| {
                 let members = it.manager().map(|it| it.raft().members());
                 members.is_some_and(sees_all_voters) && !it.disk.is_truncated()

@@ -92,7 +92,10 @@ impl World {
             // `data_history` checks that it stops the older one otherwise.
             let keeps_both =
                 hold_reason(service).is_some_and(|it| it.contains("is in use on both"));
-            if starts_first || keeps_both {
+            // A held service may have got the replicas of an earlier service with its name.
+            let has_other_mode =
+                hold_reason(service).is_some() && service.spec.mode.is_global() && task.slot > 0;
+            if starts_first || keeps_both || has_other_mode {
                 continue;
             }
             let (service, slot, node) = slot_key(service, task);
