@@ -21,7 +21,7 @@ use crate::model::encoding::wire::{SNAPSHOT_BYTES_MAX, WireError};
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
 use crate::model::object::ObjectId;
 use crate::model::service::{Service, ServiceSpec};
-use crate::model::task::{Task, TaskState};
+use crate::model::task::TaskState;
 use crate::model::volume_move;
 
 /// Size limit of an entry of the manager's own changes. A single change may exceed it.
@@ -151,8 +151,10 @@ impl Manager {
             }
             Effect::Put(Stored::Task(task)) => {
                 let is_placed = task.is_active() && task.status.state == TaskState::Assigned;
-                if is_placed || task.spec.sharing().is_used() {
-                    leader.dirty.extend(followers(&leader.planned, task));
+                if (is_placed || task.spec.sharing().is_used())
+                    && leader.planned.service(task.service).is_some_and(|it| is_follower(it))
+                {
+                    leader.dirty.extend(followers(&leader.planned));
                 }
                 if task.status.state.is_terminal() || task.addresses.is_empty() {
                     leader.dirty.extend(&leader.waiting);
@@ -202,24 +204,23 @@ impl Manager {
 
 impl Manager {
     /// Handles an added, changed or removed node: marks services with tasks on it, global services
-    /// and waiting services as dirty.
+    /// and waiting services as dirty, and those that may now follow their group to it.
     pub(super) fn node_changed(&mut self, id: NodeId) {
         let leader = &mut self.leader;
         leader.reconcile_members_at = Some(Time(0));
         leader.dirty.extend(orchestrator::affected_services(&leader.planned, id));
+        leader.dirty.extend(followers(&leader.planned));
         leader.dirty.extend(&leader.waiting);
     }
 }
 
-/// The services that may have to follow the task, because both share a tmpfs or namespaces.
-fn followers(store: &Store, task: &Task) -> Vec<ServiceId> {
-    let follows = |it: &&Arc<Service>| {
-        it.spec.task.sharing().is_used() || follows_group(&it.spec.task, it.spec.mode)
-    };
-    if store.service(task.service).filter(follows).is_none() {
-        return Vec::new();
-    }
-    store.services().filter(follows).map(|service| service.id).collect()
+/// Whether the service may have to follow another, because both share a tmpfs or namespaces.
+fn is_follower(service: &Service) -> bool {
+    service.spec.task.sharing().is_used() || follows_group(&service.spec.task, service.spec.mode)
+}
+
+fn followers(store: &Store) -> impl Iterator<Item = ServiceId> {
+    store.services().filter(|it| is_follower(it)).map(|service| service.id)
 }
 
 /// Swarm's error for a removal that would lose quorum.
