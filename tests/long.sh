@@ -182,7 +182,7 @@ stage_hybrid() {
 
 cargo_deny() {
   command -v cargo-deny >/dev/null || cargo install --quiet --locked cargo-deny
-  cargo deny --config .deny.toml "$@"
+  cargo deny "$@"
 }
 
 # Licences, bans and sources of all dependencies.
