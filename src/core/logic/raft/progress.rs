@@ -49,8 +49,11 @@ pub(super) struct Progress {
     responded: bool,
     /// A new member must hold the entry that added it, at this index, before it can be promoted.
     added_at: u64,
-    /// The leader's last index at the follower's first heartbeat response since it connected. An
-    /// upper bound on what a follower with a truncated log must hold before it votes.
+    /// It has sent a heartbeat response since it connected.
+    has_heartbeat_response: bool,
+    /// The leader's last index at the follower's first acknowledgement after that response. An
+    /// upper bound on what a follower with a truncated log must hold before it votes. The response
+    /// alone gives no bound, because a follower also sends one when it has confirmed its leader.
     recovery_index: Option<u64>,
     /// It has since acknowledged `recovery_index`.
     recovered: bool,
@@ -74,6 +77,7 @@ impl Progress {
             last_response: now,
             responded: false,
             added_at: next - 1,
+            has_heartbeat_response: false,
             recovery_index: None,
             recovered: false,
             read: 0,
@@ -111,17 +115,19 @@ impl Progress {
         self.matched >= self.added_at
     }
 
-    /// Records a heartbeat response while the leader's log ends at `last`.
-    pub(super) fn record_heartbeat_response(&mut self, last: u64) {
-        self.recovery_index.get_or_insert(last);
+    pub(super) const fn record_heartbeat_response(&mut self) {
+        self.has_heartbeat_response = true;
     }
 
-    /// Records an acknowledgement. One that reaches `recovery_index` proves that the follower has recovered
-    /// from any truncation ([`Raft::flush_acks`]).
+    /// Records an acknowledgement while the leader's log ends at `last`. One that reaches
+    /// `recovery_index` proves that the follower has recovered from any truncation
+    /// ([`Raft::flush_acks`]).
     ///
-    /// [`Raft::flush_acks`]: super::Raft::settle_acks
-    pub(super) fn update_recovered(&mut self, acked: u64) {
-        self.recovered |= self.recovery_index.is_some_and(|recovery_index| acked >= recovery_index);
+    /// [`Raft::flush_acks`]: super::Raft::flush_acks
+    pub(super) fn update_recovered(&mut self, acked: u64, last: u64) {
+        if self.has_heartbeat_response {
+            self.recovered |= acked >= *self.recovery_index.get_or_insert(last);
+        }
     }
 
     pub(super) const fn is_recovered(&self) -> bool {
@@ -158,7 +164,7 @@ impl Progress {
     /// Handles a reconnect: in-flight messages may be lost.
     pub(super) fn resume(&mut self) {
         // It may have restarted, and then determines again what it must hold.
-        (self.recovery_index, self.recovered) = (None, false);
+        (self.has_heartbeat_response, self.recovery_index, self.recovered) = (false, None, false);
         match &mut self.mode {
             ReplicationMode::Probe { awaiting_response, omit_payload } => {
                 (*awaiting_response, *omit_payload) = (false, *omit_payload || *awaiting_response)
@@ -215,5 +221,21 @@ impl Progress {
             }
         }
         overdue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The learner has confirmed its leader, and then received a heartbeat with a longer log.
+    #[test]
+    fn an_acknowledgement_that_withholds_the_last_entry_proves_no_recovery() {
+        let mut progress = Progress::new(Time(0), 1);
+        progress.record_heartbeat_response();
+        progress.update_recovered(300, 301);
+        assert!(!progress.is_recovered());
+        progress.update_recovered(301, 305);
+        assert!(progress.is_recovered());
     }
 }

@@ -99,7 +99,7 @@ impl Raft {
         let Some(progress) = self.progress(peer).filter(|_| index <= last) else { return };
         progress.record_response(now);
         let was_recovered = progress.is_recovered();
-        progress.update_recovered(index);
+        progress.update_recovered(index, last);
         let advanced = progress.record_ack(index) || !was_recovered && progress.is_recovered();
         match progress.mode {
             ReplicationMode::Probe { omit_payload, .. } => {
@@ -161,12 +161,12 @@ impl Raft {
         read: u64,
         out: &mut Vec<Output>,
     ) {
-        let (base, last) = (self.log.base(), self.log.last());
+        let base = self.log.base();
         let overdue = self.ack_cutoff(now);
         let commit = self.commit;
         let Some(progress) = self.progress(peer) else { return };
         progress.record_response(now);
-        progress.record_heartbeat_response(last);
+        progress.record_heartbeat_response();
         progress.read = progress.read.max(read);
         self.notify_caught_up(peer, out);
         let Some(progress) = self.progress(peer) else { return };
