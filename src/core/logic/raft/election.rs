@@ -85,6 +85,7 @@ impl Raft {
         let was_voter = || self.log.members_at(at.saturating_sub(1)).voters.contains(&id);
         (self.log.members().voters.contains(&id) || (at > self.commit && was_voter()))
             && !self.follower.is_restoring()
+            && !self.is_replaying_sole_voter()
     }
 
     /// Whether entries acknowledged before a restart may be missing.

@@ -377,7 +377,17 @@ impl Raft {
 
     /// Whether this member is the only voter.
     fn is_only_voter(&self) -> bool {
-        self.log.members().is_sole_voter(self.config.id)
+        self.log.members().is_sole_voter(self.config.id) && !self.is_replaying_sole_voter()
+    }
+
+    /// Whether the log only says that this member is the only voter because it is incomplete. A
+    /// former manager that is added again receives the entries from when it led alone. A real sole
+    /// voter has voted for itself, or has an entry of the current term.
+    fn is_replaying_sole_voter(&self) -> bool {
+        self.truncation != Truncation::None
+            && self.log.members().is_sole_voter(self.config.id)
+            && self.vote != Some(self.config.id)
+            && self.log.last_term() < self.term
     }
 }
 

@@ -455,3 +455,21 @@ fn limits_refuse_and_change_nothing() {
     }
     assert_eq!(cluster.text.matches("failed").count(), 1);
 }
+
+/// Entry 1 makes member 1 the only voter. A leader of term 5 may have sent it to a new log.
+#[test]
+fn thesis_4_1_a_member_that_replays_its_time_as_sole_voter_does_not_lead() {
+    for (term, vote, leads) in [(5, None, false), (5, Some(id(1)), true), (1, None, true)] {
+        let mut cluster = TestCluster::from_commands(&["members 1", "stop 1"]);
+        let disk = &mut cluster.members.get_mut(&id(1)).unwrap().disk;
+        (disk.hard_state.term, disk.hard_state.vote, disk.truncated_after) = (term, vote, Some(0));
+        for command in ["start 1", "settle"] {
+            cluster.run(command);
+        }
+        if cluster.raft(1).deadline().is_some() {
+            cluster.run("tick 1");
+            cluster.run("settle");
+        }
+        assert_eq!(cluster.leaders() == [1], leads, "{term} {vote:?}");
+    }
+}
