@@ -173,12 +173,13 @@ mod tests {
         let mut manager = single_manager();
         let inputs = add(&mut manager, 8);
         settle(&mut manager, inputs);
-        let index = manager.raft.commit();
         let heartbeat_reply = peer_message(&manager, 8, Body::HeartbeatReply { read: 0 });
         step(&mut manager, heartbeat_reply);
 
         // Node 8 catches up while the addition of node 9 is being persisted.
         let mut inputs = add(&mut manager, 9);
+        let index = manager.raft.last_index();
+        assert!(manager.raft.members().contains(NodeId::new(9)) && manager.raft.commit() < index);
         let append_ok = peer_message(&manager, 8, Body::AppendOk { index });
         inputs.extend(step(&mut manager, append_ok));
         settle(&mut manager, inputs);

@@ -262,7 +262,8 @@ fn a_service_with_a_new_task_on_a_drained_node_is_held() {
 fn a_stateful_service_whose_address_was_reused_is_held_whichever_node_returns_first() {
     let service_name = crate::model::name::Name::new("other").unwrap();
     let other = Task { service: ServiceId::new(2), service_name, ..task(12, 3) };
-    let stopped = Task { desired: TaskState::Shutdown, ..task(10, 2) };
+    let mut stopped = Task { desired: TaskState::Shutdown, ..task(10, 2) };
+    stopped.status.state = TaskState::Shutdown;
     for order in [[2, 3], [3, 2]] {
         let mut store = restored(Vec::new());
         for node in order {
