@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn a_short_word_is_an_id_prefix_only_if_all_services_are_known() {
         let task = |id: &str| Task { id: format!("{id:0<25}").parse().unwrap(), ..fixture::task() };
-        let worker = View { tasks: vec![task("db12").into(), task("3f").into()], ..View::default() };
+        let worker =
+            View { tasks: vec![task("db12").into(), task("3f").into()], ..View::default() };
         let manager = View { services: vec![fixture::service().into()], ..worker.clone() };
         for (name, on_worker) in [("db", false), ("db1", false), ("db12", true), ("3f", true)] {
             assert_eq!(lookup(&worker, name).is_ok(), on_worker, "{name}");

@@ -14,7 +14,7 @@
 //!         volume=NAME[:ro|:unpinned|:shareable|:nfs][,NAME…]
 //!         job=2/5 (concurrent/total) mode=global-job disconnect=stop network=N|none schedule=@hourly
 //! adopt N failed running (task N failed and its successor, made by its worker, runs)
-//! move N (to a better node)
+//! move N (to a better node) | unwanted N STATE (stopped without a successor, as by a merge)
 //! rollback | remove | forget (what is held in memory) | clock SECONDS (wall clock, ahead or back)
 //! workers SECONDS (how far their wall clocks are off)
 //! is N… starting|running|complete|failed|rejected|shutdown | hold N… failed (its address is not yet free)
@@ -426,6 +426,7 @@ impl Harness {
                     self.report_state(selects, TaskState::Complete, false);
                 }
             }
+            "unwanted" => self.stop_without_successor(rest),
             "prepare" => self.prepare(),
             "claim" => self.claim(rest),
             "release" => self.release(rest),
@@ -485,6 +486,14 @@ impl Harness {
         let changes = tx.into_changes();
         self.log_changes(&changes);
         self.write(changes);
+    }
+
+    fn stop_without_successor(&mut self, args: &str) {
+        let (number, state) = args.split_once(' ').expect("a number and a state");
+        let task = self.store.tasks().find(|it| self.numbers[&it.id].to_string() == number);
+        let mut task = Task { desired: TaskState::Shutdown, ..Task::clone(task.expect("a task")) };
+        task.status.state = parse_state(state);
+        self.write(vec![Change::Put(Object::Task(Box::new(task)))]);
     }
 
     fn move_task(&mut self, number: usize) {
@@ -571,5 +580,5 @@ macro_rules! scripts {
 
 scripts! {
     adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollback, rollout, scale, schedule, update_health,
-    update_nodes, handover, unplaced, update_failed, volumes, volumes_scale, volumes_shared
+    update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared
 }
