@@ -313,6 +313,19 @@ fn a_task_that_must_not_run_twice_is_not_kept_beside_a_confirmed_one() {
 }
 
 #[test]
+fn a_late_stateless_task_does_not_hold_a_service_that_was_deployed_again() {
+    let mut store = restored(Vec::new());
+    reconnect(&mut store, 2, vec![task(10, 2)]);
+    let mut deployed = Service::clone(store.service(WEB).unwrap());
+    deployed.spec_version = store.index() + 1;
+    apply(&mut store, vec![Object::Service(Box::new(deployed))], NOW);
+    let mut late = Task { addresses: Vec::new(), ..task(11, 3) };
+    late.spec.container.mounts.clear();
+    reconnect(&mut store, 3, vec![late]);
+    assert_eq!((active(&store), hold(&store)), (vec![TaskId::new(10)], None));
+}
+
+#[test]
 fn a_task_with_the_address_of_a_confirmed_task_is_not_kept() {
     let mut store = restored(Vec::new());
     reconnect(&mut store, 2, vec![task(10, 2)]);

@@ -316,11 +316,15 @@ impl Merge {
         let known = self.service_of(&task);
         let is_stateful =
             known.as_ref().is_some_and(|it| !claimed_data(&it.spec, &task).is_empty());
-        if let Some(service) = known.as_ref().filter(|_| !is_stateful)
-            && task.spec.on_disconnect == OnDisconnect::Stop
+        // It must not run twice, or the user has deployed another definition since the restore.
+        let is_superseded = |it: &Service| {
+            task.spec.on_disconnect == OnDisconnect::Stop
+                || (it.spec_version > self.record.index && task.is_outdated(it))
+        };
+        if let Some(service) = known.as_ref().filter(|it| !is_stateful && is_superseded(it))
             && self.is_slot_taken(service.id, &task)
         {
-            return Err("its slot has another task, and it must not run twice".to_owned());
+            return Err("another node runs its replica".to_owned());
         }
         if let Some(service) = &known {
             // This stops the tasks on an older copy, which may have the task's address.
