@@ -9,6 +9,7 @@ use skep::model::service::{OnDisconnect, UpdateOrder};
 use skep::model::task::{Address, Task, TaskState};
 
 use super::reference::slot_key;
+use super::volumes::volume_of;
 use super::{STABLE_AFTER, World};
 
 /// How long after the last fault a host may still lack a session.
@@ -117,10 +118,16 @@ impl World {
             // A container that was asked to stop still has its grace period.
             let desired = ids.iter().filter(|id| self.is_desired_running(**id));
             let desired: Vec<Container> = desired.copied().collect();
-            let tolerated =
-                ids.iter().any(|at| self.is_recently_disconnected(at.1) || self.is_late_start(*at))
-                    || ids.iter().any(|at| self.is_unmerged(self.machines[at.1].id))
-                    || self.is_rebalance_pair(service, &desired);
+            // A held service keeps the stateless tasks of both definitions.
+            let is_held =
+                self.reference.store.service(service).and_then(|it| hold_reason(it)).is_some()
+                    && ids.iter().all(|id| volume_of(&self.running.all[id]).is_none());
+            let tolerated = is_held
+                || ids
+                    .iter()
+                    .any(|at| self.is_recently_disconnected(at.1) || self.is_late_start(*at))
+                || ids.iter().any(|at| self.is_unmerged(self.machines[at.1].id))
+                || self.is_rebalance_pair(service, &desired);
             if desired.len() > 1 {
                 duplicated.insert((service, slot));
                 assert!(
