@@ -326,6 +326,24 @@ fn a_late_stateless_task_does_not_hold_a_service_that_was_deployed_again() {
 }
 
 #[test]
+fn a_reported_task_supersedes_one_that_waits_for_its_node() {
+    let mut waiting = Task { slot: 0, addresses: Vec::new(), ..task(20, 3) };
+    waiting.status.state = TaskState::Pending;
+    let mut store = restored(vec![Object::Task(Box::new(waiting))]);
+    reconnect(&mut store, 3, vec![Task { slot: 0, addresses: Vec::new(), ..task(21, 3) }]);
+    let active = active(&store);
+    assert!(active.contains(&TaskId::new(21)) && !active.contains(&TaskId::new(20)), "{active:?}");
+}
+
+#[test]
+fn a_reported_task_does_not_wait_for_the_clock_of_an_earlier_leader() {
+    let mut store = restored(Vec::new());
+    let not_before = Some(Wall(NOW.0 + 86_400_000_000));
+    reconnect(&mut store, 2, vec![Task { desired: TaskState::Ready, not_before, ..task(11, 2) }]);
+    assert_eq!(store.task(TaskId::new(11)).unwrap().not_before, None);
+}
+
+#[test]
 fn a_task_with_the_address_of_a_confirmed_task_is_not_kept() {
     let mut store = restored(Vec::new());
     reconnect(&mut store, 2, vec![task(10, 2)]);

@@ -305,7 +305,9 @@ impl Merge {
         if reported.required_level() > self.level {
             return Err("it needs a higher feature level than the backup has".to_owned());
         }
-        let mut task = Task { spec_version: REPORTED_VERSION, ..reported.clone() };
+        // The start time comes from another clock, and the task gets a new creation time.
+        let mut task =
+            Task { spec_version: REPORTED_VERSION, not_before: None, ..reported.clone() };
         task.status = crate::logic::manager::truncate_status(task.status);
         task.status.state = task.status.state.max(TaskState::Assigned);
         if let Some(stopped) =
@@ -353,9 +355,11 @@ impl Merge {
         self.put(Object::Task(Box::new(task.clone())));
         // The task supersedes one that waits for a node. A held service would keep both.
         let is_waiting = |it: &&Arc<Task>| {
-            it.node.is_none() && !state.tasks.iter().any(|own| own.id == it.id && own.is_active())
+            let is_unplaced = it.node.is_none() || (it.node == task.node && !it.is_assigned());
+            is_unplaced && !state.tasks.iter().any(|own| own.id == it.id && own.is_active())
         };
-        let waiting = self.store.tasks_of_slot(service.id, task.slot).filter(is_waiting);
+        let tasks = self.store.tasks_of_service(service.id);
+        let waiting = tasks.filter(|it| it.slot == task.slot).filter(is_waiting);
         waiting.map(|it| it.id).collect::<Vec<_>>().into_iter().for_each(|id| self.stop_task(id));
         let slots = self.active_slots(service.id);
         let replicas = match service.spec.mode {
