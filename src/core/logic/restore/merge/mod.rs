@@ -318,14 +318,7 @@ impl Merge {
         let known = self.service_of(&task);
         let is_stateful =
             known.as_ref().is_some_and(|it| !claimed_data(&it.spec, &task).is_empty());
-        // It must not run twice, or the user has deployed another definition since the restore.
-        let is_superseded = |it: &Service| {
-            task.spec.on_disconnect == OnDisconnect::Stop
-                || (it.spec_version > self.record.index && task.is_outdated(it))
-        };
-        if let Some(service) = known.as_ref().filter(|it| !is_stateful && is_superseded(it))
-            && self.is_slot_taken(service.id, &task)
-        {
+        if !is_stateful && known.as_ref().is_some_and(|it| self.is_superseded(it, &task)) {
             return Err("another node runs its replica".to_owned());
         }
         if let Some(service) = &known {
@@ -353,14 +346,7 @@ impl Merge {
         };
         (task.service, task.service_name) = (service.id, service.spec.name.clone());
         self.put(Object::Task(Box::new(task.clone())));
-        // The task supersedes one that waits for a node. A held service would keep both.
-        let is_waiting = |it: &&Arc<Task>| {
-            let is_unplaced = it.node.is_none() || (it.node == task.node && !it.is_assigned());
-            is_unplaced && !state.tasks.iter().any(|own| own.id == it.id && own.is_active())
-        };
-        let tasks = self.store.tasks_of_service(service.id);
-        let waiting = tasks.filter(|it| it.slot == task.slot).filter(is_waiting);
-        waiting.map(|it| it.id).collect::<Vec<_>>().into_iter().for_each(|id| self.stop_task(id));
+        self.stop_waiting(&task, state);
         let slots = self.active_slots(service.id);
         let replicas = match service.spec.mode {
             Mode::Replicated { replicas } => replicas,
@@ -397,12 +383,25 @@ impl Merge {
             && task.node.is_none_or(|it| self.record.pending.contains(&it))
     }
 
-    /// Whether another node runs this replica.
-    fn is_slot_taken(&self, service: ServiceId, task: &Task) -> bool {
-        let is_elsewhere = |it: &Task| it.is_assigned() && it.node != task.node;
-        let mut tasks = self.store.tasks_of_slot(service, task.slot);
-        task.slot > 0
-            && tasks.any(|it| it.is_active() && is_elsewhere(it) && !self.is_unconfirmed(it))
+    /// Whether another node runs this replica, and either it must not run twice or the user has
+    /// deployed another definition since the restore.
+    fn is_superseded(&self, service: &Service, task: &Task) -> bool {
+        let is_elsewhere = |it: &Task| it.is_active() && it.is_assigned() && it.node != task.node;
+        let mut tasks = self.store.tasks_of_slot(service.id, task.slot);
+        let is_deployed = service.spec_version > self.record.index && task.is_outdated(service);
+        (is_deployed || task.spec.on_disconnect == OnDisconnect::Stop)
+            && tasks.any(|it| is_elsewhere(it) && !self.is_unconfirmed(it))
+    }
+
+    /// Stops the tasks of the slot that wait for a node. A held service would keep them.
+    fn stop_waiting(&mut self, task: &Task, state: &LocalState) {
+        let is_waiting = |it: &&Arc<Task>| {
+            let is_unplaced = it.node.is_none() || (it.node == task.node && !it.is_assigned());
+            is_unplaced && !state.tasks.iter().any(|own| own.id == it.id && own.is_active())
+        };
+        let tasks = self.store.tasks_of_service(task.service);
+        let waiting = tasks.filter(|it| it.slot == task.slot).filter(is_waiting);
+        waiting.map(|it| it.id).collect::<Vec<_>>().into_iter().for_each(|id| self.stop_task(id));
     }
 
     fn active_slots(&self, service: ServiceId) -> u64 {
