@@ -149,7 +149,11 @@ fn execute(
     let mut request =
         Exec { words: [&id, INIT_PATH, flag].map(str::to_owned).into(), ..<_>::default() };
     if args.detach {
-        exec::run(&request, ctx)?;
+        match exec::run(&request, ctx) {
+            // A short program may exit before the process that started it.
+            Err(CliError::Status(KILLED)) => {}
+            result => result?,
+        }
         if args.rm {
             ctx.print_error(
                 "WARNING: a detached task stays until 'down' or 'up --remove-orphans'",
