@@ -80,15 +80,7 @@ impl EventLoop {
             Output::EndSession(reason) => {
                 return self.connection.end(reason, &self.rpc).map(Input::Session);
             }
-            Output::SessionRefusal(refusal) => {
-                if refusal == Some(Refusal::Removed)
-                    && manager.is_some_and(|it| it.raft().is_retired())
-                {
-                    let result = node_files::retire_log(&self.host.data);
-                    log_err_chain!(error, result, "cannot record this manager's removal");
-                }
-                self.shared.set_session_rejection(refusal.map(|it| it.to_string()))
-            }
+            Output::SessionRefusal(refusal) => self.record_refusal(refusal),
             Output::Describe(description) => {
                 self.rpc.describe(*description, self.connection.outbox())
             }
@@ -97,6 +89,15 @@ impl EventLoop {
             Output::Stopped => self.exit = self.exit.take().or_else(|| self.stopping.take()),
         }
         None
+    }
+
+    fn record_refusal(&self, refusal: Option<Refusal>) {
+        let is_retired = self.node.manager().is_some_and(|it| it.raft().is_retired());
+        if is_retired && refusal == Some(Refusal::Removed) {
+            let result = node_files::retire_log(&self.host.data);
+            log_err_chain!(error, result, "cannot record this manager's removal");
+        }
+        self.shared.set_session_rejection(refusal.map(|it| it.to_string()));
     }
 
     fn perform_for_manager(&mut self, output: manager::io::Output) -> Option<Input> {
