@@ -18,8 +18,8 @@ requested=("$@")
 begin_stages target/long/stages.txt
 trap 'print_summary "${requested[@]}"; give_back' EXIT
 
-# Runs SEEDS seeds of the simulation.
-stage_sim() { SEEDS=${SEEDS:-20000} cargo test --profile sim --quiet --test sim; }
+# Runs SEEDS seeds of each of the twelve scenarios, from SEED_START. The default takes 50 CPU minutes.
+stage_sim() { SEEDS=${SEEDS:-1000} cargo test --profile sim --quiet --test sim; }
 
 # The unit tests, with a new seed and more cases for the property tests.
 stage_properties() {
