@@ -212,7 +212,7 @@ fn an_old_manager_that_returns_after_its_removal_stops_its_tasks() {
     };
     wait_for_removal(old);
     old.stop_daemon();
-    // The leader cannot tell it again.
+    // With the link down, only the stored removal keeps the old manager from leading.
     cluster.set_link(0, "down");
     let old = &mut cluster.nodes[0];
     old.start_daemon();
