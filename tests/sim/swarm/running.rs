@@ -53,8 +53,15 @@ impl World {
     }
 
     fn invariant_no_two_containers_share_an_address(&self) {
-        let mut taken: BTreeMap<_, TaskId> = BTreeMap::new();
-        for ((id, machine), task) in &self.running.all {
+        // A merge can find two containers with one address, and ends one task. No container may
+        // start with that address before the ended one has stopped.
+        let is_being_resolved = |pair: [(TaskId, usize); 2]| {
+            let is_ended = |id| self.reference.store.task(id).is_none_or(|it| !it.should_run());
+            pair.iter().all(|it| self.running.since[it] < self.now)
+                && pair.iter().any(|it| is_ended(it.0))
+        };
+        let mut taken = BTreeMap::new();
+        for (at @ (id, machine), task) in &self.running.all {
             // A removed or replaced node may still run stale containers.
             let node = self.machines[*machine].id;
             let is_stale = self.is_discarded(task, node) || self.has_diverged(node);
@@ -64,9 +71,9 @@ impl World {
             for lease @ Address { network, address } in &task.addresses {
                 // A partitioned node keeps its task, and that task's fixed address.
                 let host = task.borrows(lease).then_some(*machine);
-                let other = taken.insert((*network, *address, host), *id);
+                let other = taken.insert((*network, *address, host), *at);
                 assert!(
-                    other.is_none(),
+                    other.is_none_or(|other| is_being_resolved([other, *at])),
                     "invariant_no_two_containers_share_an_address: {address} {other:?} {id}"
                 );
             }
