@@ -25,7 +25,7 @@ const PORT_DEFAULT: u16 = 2377;
 pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String> {
     let listen = match listen {
         "" => SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT_DEFAULT)),
-        text => parse(text).ok_or(
+        text => parse(text, PORT_DEFAULT).ok_or(
             "ListenAddr must be an IP address or network interface (with optional port number)",
         )?,
     };
@@ -38,7 +38,7 @@ pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String>
             };
             SocketAddr::from((ip, listen.port()))
         }
-        text => parse(text)
+        text => parse(text, listen.port())
             .filter(|address| !address.ip().is_unspecified())
             .ok_or("advertise address must be a non-zero IP address or network interface (with optional port number)")?,
     };
@@ -192,20 +192,20 @@ pub fn check_free(listen: &str) -> Result<(), String> {
 pub fn interface_without_address(text: &str) -> Option<&str> {
     let name = text.rsplit_once(':').map_or(text, |(name, _)| name);
     let exists = !name.is_empty() && nix::net::if_::if_nametoindex(name).is_ok();
-    (exists && parse(text).is_none()).then_some(name)
+    (exists && parse(text, PORT_DEFAULT).is_none()).then_some(name)
 }
 
 /// `address[:port]` or `interface[:port]`.
-fn parse(text: &str) -> Option<SocketAddr> {
+fn parse(text: &str, default_port: u16) -> Option<SocketAddr> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Some(address);
     }
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return Some(SocketAddr::from((ip, PORT_DEFAULT)));
+        return Some(SocketAddr::from((ip, default_port)));
     }
     let (name, port) = match text.rsplit_once(':') {
         Some((name, port)) => (name, port.parse().ok()?),
-        None => (text, PORT_DEFAULT),
+        None => (text, default_port),
     };
     let mut addresses = interface_addresses().remove(name)?;
     addresses.sort_by_key(IpAddr::is_ipv6);
@@ -408,6 +408,19 @@ mod tests {
             assert!(check(bad, "").is_err(), "{bad}");
         }
         assert!(check("", "nope:1").is_err());
+    }
+
+    #[test]
+    fn the_advertised_port_defaults_to_the_listen_port() {
+        let cases = [
+            ("192.0.2.1", "192.0.2.1:4000"),
+            ("192.0.2.1:2377", "192.0.2.1:2377"),
+            ("2001:db8::1", "[2001:db8::1]:4000"),
+            ("lo", "127.0.0.1:4000"),
+        ];
+        for (advertise, expected) in cases {
+            assert_eq!(check(advertise, "0.0.0.0:4000").unwrap().0, expected);
+        }
     }
 
     #[test]
