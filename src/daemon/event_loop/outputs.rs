@@ -9,7 +9,6 @@ use crate::logic::manager;
 use crate::logic::node::io::{Input, Output, SecurityOutput};
 use crate::logic::node::quorum;
 use crate::logic::worker::{self, queue};
-use crate::model::protocol::peer::Refusal;
 
 impl EventLoop {
     pub(super) fn perform_all(&mut self, outputs: Vec<Output>) {
@@ -72,6 +71,7 @@ impl EventLoop {
                 self.rpc.check_standby_images(manager);
             }
             Output::Retired => self.rpc.follow_retiring_manager(),
+            Output::RetireLog => self.retire_log(),
             Output::SessionAccepted => {
                 self.connection.accept();
                 self.refresh_address();
@@ -80,7 +80,9 @@ impl EventLoop {
             Output::EndSession(reason) => {
                 return self.connection.end(reason, &self.rpc).map(Input::Session);
             }
-            Output::SessionRefusal(refusal) => self.record_refusal(refusal),
+            Output::SessionRefusal(refusal) => {
+                self.shared.set_session_rejection(refusal.map(|it| it.to_string()));
+            }
             Output::Describe(description) => {
                 self.rpc.describe(*description, self.connection.outbox())
             }
@@ -91,13 +93,9 @@ impl EventLoop {
         None
     }
 
-    fn record_refusal(&self, refusal: Option<Refusal>) {
-        let is_retired = self.node.manager().is_some_and(|it| it.raft().is_retired());
-        if is_retired && refusal == Some(Refusal::Removed) {
-            let result = node_files::retire_log(&self.host.data);
-            log_err_chain!(error, result, "cannot record this manager's removal");
-        }
-        self.shared.set_session_rejection(refusal.map(|it| it.to_string()));
+    fn retire_log(&self) {
+        let result = node_files::retire_log(&self.host.data);
+        log_err_chain!(error, result, "cannot record this manager's removal");
     }
 
     fn perform_for_manager(&mut self, output: manager::io::Output) -> Option<Input> {

@@ -71,7 +71,7 @@ impl ManagerStorage {
 
     pub(crate) fn start(&mut self, job: StorageJob, identity: &Identity) {
         let (files, identity) = (self.files.clone(), identity.clone());
-        let closed = self.log.take_if(|_| matches!(job, StorageJob::DeleteLog));
+        let closed = self.log.take_if(|_| !matches!(job, StorageJob::Reseal { .. }));
         self.job = Some(smol::unblock(move || {
             closed.into_iter().for_each(LogThread::stop);
             files.run(job, &identity)

@@ -107,8 +107,8 @@ fn retired_path(data: &DataRoot) -> PathBuf {
     data.raft().join("retired")
 }
 
-/// Records that a newer epoch has replaced the Raft log, and has removed this node. Such a node gets
-/// no worker's certificate, so after a restart it would lead its old cluster again.
+/// Records that this manager was removed. It gets no worker's certificate, so after a restart it
+/// would otherwise lead its old cluster again.
 pub(crate) fn retire_log(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::replace_bytes(&retired_path(data), &[])
 }

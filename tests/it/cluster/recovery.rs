@@ -141,5 +141,9 @@ fn live_quorum_is_notified_of_a_forced_recovery() {
     third.wait("the removed node stops its tasks", || {
         scan_live_tasks(&exec_roots).is_empty().then_some(())
     });
+    third.wait("the removed node is no manager, also after a restart", || {
+        let is_worker = third.api("/info")["Swarm"]["ControlAvailable"] == false;
+        (is_worker && third.data_root().join("raft/retired").exists()).then_some(())
+    });
     first.wait_running("web", 2);
 }

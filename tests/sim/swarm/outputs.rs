@@ -143,7 +143,8 @@ impl World {
             Output::ManagersChanged { .. }
             | Output::LeaderChanged(_)
             | Output::StoreChanged
-            | Output::Retired => {}
+            | Output::Retired
+            | Output::RetireLog => {}
             // These are only for users.
             Output::ClusterEvents(_)
             | Output::Worker(queue::Output::Events(_))

@@ -108,6 +108,8 @@ pub enum Output {
     StoreChanged,
     /// A newer epoch has retired this manager. Open a session with the manager that reported it.
     Retired,
+    /// This manager was removed, and has stopped. Record that no manager may run on its log again.
+    RetireLog,
     /// Keep the connection that was just opened as the session.
     SessionAccepted,
     CloseSession,

@@ -187,6 +187,11 @@ impl Node {
             Input::LocalAddress(address) => self.address = Some(*address),
             Input::Storage(_) => self.role.job_ended(),
             Input::Stop(reason) => self.worker.session.start_shutdown(now.mono, *reason, is_leader),
+            // Managers that were removed together could otherwise elect a leader of their own.
+            Input::SessionRefused(Refusal::Removed) if self.manager.is_some() => {
+                self.role.retire(out);
+                self.stop_manager(now, env, out);
+            }
             _ => {}
         }
         let (manager, mut cx) = self.split(now, env, out);
@@ -360,7 +365,7 @@ impl Node {
         self.worker.queue
     }
 
-    /// Drops the manager. [`RoleState`] then deletes its log.
+    /// Drops the manager. [`RoleState`] decides what becomes of its log.
     fn stop_manager(&mut self, now: Now, env: &dyn Environment, out: &mut Vec<Output>) {
         let Some(mut manager) = self.manager.take() else { return };
         manager.set_leading(false, &mut self.split(now, env, out).1);

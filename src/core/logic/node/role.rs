@@ -1,7 +1,8 @@
 //! Creates and deletes a manager's files as the role in the node's certificate changes.
 //!
 //! **Invariant:** a manager that has stopped never runs on its log again. The log is deleted, and
-//! the next manager receives the cluster's state from the leader.
+//! the next manager receives the cluster's state from the leader. A removed node keeps its files
+//! until it leaves, so its log is only marked as retired.
 
 use super::io::{Output, StorageJob};
 use crate::model::node::Role;
@@ -32,6 +33,12 @@ impl RoleState {
             self.has_log = true;
             self.start_job(StorageJob::CreateLog, out);
         }
+    }
+
+    /// A removed node gets no worker's certificate, so it becomes a worker without one.
+    pub(super) fn retire(&mut self, out: &mut Vec<Output>) {
+        (self.certified, self.has_log) = (Role::Worker, false);
+        out.push(Output::RetireLog);
     }
 
     pub(super) fn start_job(&mut self, job: StorageJob, out: &mut Vec<Output>) {

@@ -13,7 +13,7 @@ use crate::logic::worker::queue::{self, WorkerQueue};
 use crate::logic::worker::{self, Worker};
 use crate::model::cluster::{BootstrapOptions, FEATURE_LEVEL};
 use crate::model::node::{NodeDescription, Role};
-use crate::model::protocol::peer::CertificateId;
+use crate::model::protocol::peer::{CertificateId, Refusal};
 use crate::model::security::cluster_trust::ClusterTrust;
 use crate::model::security::join_token::RootDigest;
 use crate::model::security::unlock_key::UnlockKey;
@@ -127,6 +127,7 @@ fn jobs(outputs: &[Output]) -> String {
         Output::Storage(StorageJob::CreateLog) => "create",
         Output::Storage(StorageJob::DeleteLog) => "delete",
         Output::Storage(StorageJob::Reseal { .. }) => "reseal",
+        Output::RetireLog => "retire",
         _ => "",
     };
     outputs.iter().map(name).collect()
@@ -136,6 +137,7 @@ fn input(word: &str) -> Input {
     match word {
         "promote" => Input::CertificateRenewed(Role::Manager),
         "demote" => Input::CertificateRenewed(Role::Worker),
+        "removed" => Input::SessionRefused(Refusal::Removed),
         "created" => Input::Storage(StorageResult::LogCreated(Ok(Box::new(empty_manager())))),
         "deleted" => Input::Storage(StorageResult::LogDeleted),
         "resealed" => Input::Storage(StorageResult::Resealed { turned_on: true }),
@@ -160,6 +162,11 @@ fn the_log_follows_the_certificate_one_job_at_a_time() {
         ("promote", "", true),
         ("demote promote", "delete", false),
         ("deleted", "create", false),
+        ("created", "", true),
+        ("removed", "retire", false),
+        ("removed", "", false),
+        // A restore from an older backup can undo the removal.
+        ("promote", "create", false),
     ];
     for (number, (batch, job, runs)) in steps.into_iter().enumerate() {
         let started = jobs(&test.step(batch.split(' ').map(input)));
