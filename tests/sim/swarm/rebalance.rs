@@ -95,7 +95,11 @@ impl World {
     fn movable(&self) -> impl Iterator<Item = &Arc<Service>> {
         let is_movable = |service: &&Arc<Service>| {
             let host = service.ports.iter().any(|port| port.mode == PublishMode::Host);
+            // An update to constraints that no node satisfies leaves the old tasks in place.
+            let has_node =
+                self.reference.store.nodes().any(|node| satisfies_constraints(service, node));
             may_move(service)
+                && has_node
                 && is_long_running(service)
                 && !host
                 && !self.is_update_paused(service)
