@@ -60,7 +60,7 @@ impl LocalWorker {
         let boot_id = clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?;
         let runner = Arc::new(ActionRunner::new(host, boot_id));
         let now = host.clock.now();
-        host.runtime.volumes().load_claims(node, &host.data.node());
+        let claims = host.runtime.volumes().load_claims(node, &host.data.node());
         let RecoveredTasks { tasks, unrecorded, fence } = runner.recover_tasks(stored_task)?;
         let recorded: BTreeSet<TaskId> = tasks.iter().map(|it| it.task.id).collect();
         match host.net.retain(&(&recorded | &unrecorded)) {
@@ -89,6 +89,7 @@ impl LocalWorker {
             single_manager: host.read_managers()?.is_empty() && !records::has_fence(&host.data),
             previous_mesh,
             sealed: host.sealed.load(),
+            claims,
         };
         let mut queue = WorkerQueue::new(Worker::new(config, now), !unrecorded.is_empty());
         queue.push(Input::Interfaces(address::interface_addresses()));

@@ -85,6 +85,7 @@ impl Test {
             fence: Fence::default(),
             single_manager: false,
             previous_mesh: None,
+            claims: Default::default(),
             sealed: Default::default(),
         };
         let worker = WorkerQueue::new(Worker::new(config, Now::default()), has_unrecorded_tasks);

@@ -7,9 +7,9 @@ use super::io::Output;
 use super::task_machine::TaskMachine;
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
-use crate::model::volume_copy::Claims;
+use crate::model::volume_copy::{Claims, MESSAGE_AWAITS_DATA};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct HostClaims {
     /// The claims that the host has.
     sent: Claims,
@@ -18,6 +18,10 @@ pub(super) struct HostClaims {
 }
 
 impl HostClaims {
+    pub(super) const fn new(persisted: Claims) -> Self {
+        Self { sent: persisted, retained: Vec::new() }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.sent.len() == self.retained.len()
     }
@@ -25,7 +29,7 @@ impl HostClaims {
     pub(super) fn receive(
         &mut self,
         claims: Claims,
-        tasks: &BTreeMap<TaskId, TaskMachine>,
+        tasks: &mut BTreeMap<TaskId, TaskMachine>,
         out: &mut Vec<Output>,
     ) {
         let mut dropped = std::mem::replace(&mut self.sent, claims);
@@ -33,16 +37,27 @@ impl HostClaims {
         dropped.retain(|name, _| may_restart && !self.sent.contains_key(name));
         self.retained = dropped.keys().cloned().collect();
         self.sent.extend(dropped);
-        out.push(Output::Claims(self.sent.clone()));
+        self.send(tasks, out);
     }
 
     /// Drops the retained claims once the records are current.
-    pub(super) fn release(&mut self, tasks: &BTreeMap<TaskId, TaskMachine>, out: &mut Vec<Output>) {
+    pub(super) fn release(
+        &mut self,
+        tasks: &mut BTreeMap<TaskId, TaskMachine>,
+        out: &mut Vec<Output>,
+    ) {
         if !self.retained.is_empty() && !has_stale_writer(tasks) {
             let retained = std::mem::take(&mut self.retained);
             self.sent.retain(|name, _| !retained.contains(name));
-            out.push(Output::Claims(self.sent.clone()));
+            self.send(tasks, out);
         }
+    }
+
+    /// Tasks that wait for their data try again at once.
+    fn send(&self, tasks: &mut BTreeMap<TaskId, TaskMachine>, out: &mut Vec<Output>) {
+        out.push(Output::Claims(self.sent.clone()));
+        let waiting = tasks.values_mut().filter(|it| it.status.message == MESSAGE_AWAITS_DATA);
+        waiting.for_each(|it| it.retry = None);
     }
 }
 

@@ -323,4 +323,6 @@ pub struct Config {
     pub previous_mesh: Option<MeshRecords>,
     /// The content of an earlier run's last [`Output::Seal`].
     pub sealed: Contents,
+    /// The claims that the host has persisted.
+    pub claims: Claims,
 }

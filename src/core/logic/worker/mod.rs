@@ -74,7 +74,6 @@ use crate::logic::mesh::{MeshRecords, Update};
 use crate::model::network::Network;
 use crate::model::protocol::delivery::Contents;
 use crate::model::task::TaskState;
-use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 pub(crate) use self::chain::CHAIN_MAX;
 pub use self::containers::{Container, ContainerExit, Containers};
@@ -129,7 +128,7 @@ impl Worker {
             next_successor_at: None,
             fence: config.fence,
             persisted_fence: (config.fence.epoch, config.fence.term),
-            claims: claims::HostClaims::default(),
+            claims: claims::HostClaims::new(std::mem::take(&mut config.claims)),
             tasks,
             networks,
             routes: Routes::new(has_previous_table, previous_mesh.unwrap_or_default()),
@@ -187,6 +186,7 @@ impl Worker {
         self.apply_desired_states(now);
         self.create_successors(now);
         self.release_terminated();
+        self.claims.release(&mut self.tasks, out);
         self.files.reconcile(&self.tasks, out);
         self.update_routes(now, out);
         // A task rejected in the first pass is cleaned up in a second one.
@@ -196,7 +196,6 @@ impl Worker {
             self.issue_actions(now, out);
         }
         self.issue_probes(now, out);
-        self.claims.release(&self.tasks, out);
         self.restarts.update(&mut self.tasks);
         self.send_report(out);
     }
@@ -290,20 +289,6 @@ impl Worker {
         let mut added = assignments.tasks.iter().filter(|it| !self.tasks.contains_key(&it.id));
         let changes_data = added.any(|task| !task.spec.container.mounts.is_empty())
             || (assignments.claims.is_some() && !assignments.complete);
-        if let Some(claims) = assignments.claims.take() {
-            self.claims.receive(claims, &self.tasks, out);
-            let waiting = self.tasks.values_mut();
-            waiting
-                .filter(|it| it.status.message == MESSAGE_AWAITS_DATA)
-                .for_each(|it| it.retry = None);
-        }
-        let leader = (self.fence.epoch, self.fence.term);
-        // A sole manager has no other leader to fence off.
-        let is_due = leader > self.persisted_fence || (changes_data && !self.claims.is_empty());
-        if is_due && !self.session.is_single_manager() {
-            self.persisted_fence = leader;
-            out.push(Output::PersistFence { fence: self.fence });
-        }
         // The list is complete. Keep removed networks only while a local task still uses them.
         let networks = assignments.networks.into_iter().map(|network| (network.id, network));
         let tasks = self.tasks.values();
@@ -343,6 +328,17 @@ impl Worker {
         }
         self.update_chains(now, assignments.complete);
         self.confirm_leases(now);
+        // The same message can stop a task and drop its claim, so the tasks come first.
+        if let Some(claims) = assignments.claims {
+            self.claims.receive(claims, &mut self.tasks, out);
+        }
+        let leader = (self.fence.epoch, self.fence.term);
+        // A sole manager has no other leader to fence off.
+        let is_due = leader > self.persisted_fence || (changes_data && !self.claims.is_empty());
+        if is_due && !self.session.is_single_manager() {
+            self.persisted_fence = leader;
+            out.push(Output::PersistFence { fence: self.fence });
+        }
     }
 
     /// Stops all tasks after the node is removed from the cluster, since no session will request

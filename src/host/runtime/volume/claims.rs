@@ -75,8 +75,8 @@ pub(super) fn new_stamp() -> Stamp {
 }
 
 impl Volumes {
-    /// Loads the claims of `node` from `directory`, before any of its tasks starts.
-    pub(crate) fn load_claims(&self, node: NodeId, directory: &Path) {
+    /// Loads the claims of `node` from `directory`, before any of its tasks starts, and returns them.
+    pub(crate) fn load_claims(&self, node: NodeId, directory: &Path) -> Claims {
         let path = directory.join(CLAIMS_FILE);
         let stored = state_file::read::<Record>(&path, Kind::NODE_CLAIMS, VERSION);
         let is_damaged = stored.is_err();
@@ -92,7 +92,8 @@ impl Volumes {
         let empty = Record { node: Some(node), ..Record::default() };
         let record = stored.filter(|it| it.node == Some(node)).unwrap_or(empty);
         let persisted = if is_damaged { Record::default() } else { record.clone() };
-        self.replace_record(record, Some((path, persisted)));
+        self.replace_record(record.clone(), Some((path, persisted)));
+        record.claims
     }
 
     /// Drops the claims of a node that leaves its swarm.

@@ -26,6 +26,7 @@
 //! restart T=none|created|running|exited:CODE[:cut] [rebooted]   restarts from the records
 //! ```
 
+mod claims;
 mod fake_host;
 mod files;
 mod networks;
@@ -90,6 +91,7 @@ pub(super) fn config(recovered: Vec<RecoveredTask>, fence: Fence) -> Config {
         fence,
         single_manager,
         previous_mesh,
+        claims: Default::default(),
         sealed: Default::default(),
     }
 }

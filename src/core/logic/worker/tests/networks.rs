@@ -21,6 +21,7 @@ fn removed_network_is_kept_while_a_local_task_uses_it() {
         single_manager,
         previous_mesh,
         sealed,
+        claims: Default::default(),
     };
     let now = Now { mono: Time(1), wall: Wall(1) };
     let mut worker = Worker::new(config, now);
