@@ -99,10 +99,12 @@ fn a_worker_with_an_old_disk_image_does_not_serve_its_copy() {
     let mut cluster = Cluster::swarm(&["worker"]);
     cluster.create_database(1);
     cluster.power_cycle(1, |node| copy_tree(&node.data_root(), &node.dir.join("image")));
-    cluster.wait_state(0, 1, "ready");
-    for n in [0, 1] {
-        run(&cluster.nodes[0], &format!("volume move data {}", cluster.id(n)));
-    }
+    // The worker can still be Ready from before the power cut.
+    let (manager, target) = (&cluster.nodes[0], cluster.id(0));
+    manager.wait("the move", || {
+        (manager.skep(&["volume", "move", "data", &target]).code == 0).then_some(())
+    });
+    run(manager, &format!("volume move data {}", cluster.id(1)));
     cluster.power_cycle(1, |node| copy_tree(&node.dir.join("image"), &node.data_root()));
     let manager = &cluster.nodes[0];
     wait_for_error(manager, "db", "may be older");
