@@ -61,6 +61,8 @@ pub(super) struct QuorumLoss {
     forced_incarnation: Option<u64>,
     /// The survivor's containers at that time.
     survivor_containers: BTreeSet<TaskId>,
+    /// The end of the survivor's log at that time.
+    forced_index: u64,
 }
 
 /// The next step of the scenario.
@@ -218,6 +220,7 @@ impl World {
             trace!(self.now, "{survivor} is forcing a new cluster");
             self.quorum_loss.forced_incarnation = Some(self.machines[survivor].incarnation);
             self.adopt_survivor_history(survivor, term, last);
+            self.quorum_loss.forced_index = last;
             self.quorum_loss.survivor_containers = self.expected_containers(survivor);
         } else if attempts > FORCE_ATTEMPTS_MAX && self.quorum_loss.forced_incarnation.is_none() {
             trace!(self.now, "{survivor} cannot force a new cluster: repairing the others");
@@ -309,7 +312,10 @@ impl World {
         };
         let node = task.node.and_then(|node| store.node(node));
         store.service(task.service).zip(node).is_some_and(|(service, node)| {
-            let is_active = node.spec.availability != Availability::Drain && !service.spec.stopped;
+            // A merge starts a stopped service again if a returning node has newer tasks of it.
+            let is_active = node.spec.availability != Availability::Drain
+                && !service.spec.stopped
+                && !self.reference.was_stopped_after(service.id, self.quorum_loss.forced_index);
             is_active && satisfies_constraints(service, node) && !task.is_outdated(service)
         })
     }

@@ -139,6 +139,18 @@ impl ReferenceState {
         self.entries.get(at) == Some(&(entry.term, hash_of(entry)))
     }
 
+    /// Whether an entry after `index` has stored the service as stopped.
+    pub(crate) fn was_stopped_after(&self, service: ServiceId, index: u64) -> bool {
+        let stops = |change: &Change| match change {
+            Change::Put(Object::Service(it)) => it.id == service && it.spec.stopped,
+            Change::Put(_) | Change::Remove(_) => false,
+        };
+        self.history.iter().filter(|it| it.index > index).any(|entry| {
+            let Payload::Command(data) = &entry.payload else { return false };
+            codec::decode_entry(data).expect("a committed entry decodes").changes.iter().any(stops)
+        })
+    }
+
     /// Truncates the history to its first `retained` entries and returns the previous history.
     pub(crate) fn fork(&mut self, retained: u64) -> Self {
         let mut new = Self { may_lose_data: true, ..Self::default() };
