@@ -188,11 +188,15 @@ impl VpnServer {
         let key = node.dir.join("key");
         run_checked(node.command("openvpn").args(["--genkey", "secret"]).arg(&key));
         run_checked(node.command("ip").args(["address", "add", "10.9.0.99/32", "dev", "lo"]));
+        // The server's ICMP errors about its own undeliverable responses arrive on `lo`.
         run_checked(node.command("nft").arg(
             "add table ip seen; add counter ip seen tunnel; add counter ip seen direct; \
+             add set ip seen leaks { type iface_index . ipv4_addr . inet_proto; flags dynamic; }; \
              add chain ip seen input { type filter hook input priority 0; }; \
+             add rule ip seen input iif lo accept; \
              add rule ip seen input ip daddr 10.9.0.99 iifname tun0 counter name tunnel; \
-             add rule ip seen input ip daddr 10.9.0.99 iifname != tun0 counter name direct",
+             add rule ip seen input ip daddr 10.9.0.99 iifname != tun0 counter name direct \
+             add @leaks { iif . ip saddr . ip protocol }",
         ));
         let options = format!("--dev tun0 --cipher AES-256-CBC --secret {}", key.display());
         let mut command = node.command("openvpn");
@@ -250,7 +254,9 @@ fn no_packet_of_a_member_bypasses_the_tunnel() {
         let (server, before) = (&cluster.nodes[0], packets(&cluster.nodes[0], "tunnel"));
         server.wait(event, || (packets(server, "tunnel") > before + 50).then_some(()));
         wait_output(server, "app_app", "nslookup -type=a example.test 127.0.0.11", "10.9.7.7");
-        assert_eq!(packets(server, "direct"), 0, "{event}");
+        let direct = packets(server, "direct");
+        let leaks = run_checked(server.command("nft").arg("list set ip seen leaks")).stdout;
+        assert_eq!(direct, 0, "{event}: {}", String::from_utf8_lossy(&leaks));
     };
     assert!(run(&cluster, UP, &services).err.contains("only through its tunnel"));
     assert_tunnelled(&cluster, "the start");
