@@ -9,6 +9,7 @@ use crate::logic::manager;
 use crate::logic::node::io::{Input, Output, SecurityOutput};
 use crate::logic::node::quorum;
 use crate::logic::worker::{self, queue};
+use crate::model::protocol::peer::Refusal;
 
 impl EventLoop {
     pub(super) fn perform_all(&mut self, outputs: Vec<Output>) {
@@ -80,9 +81,7 @@ impl EventLoop {
             Output::EndSession(reason) => {
                 return self.connection.end(reason, &self.rpc).map(Input::Session);
             }
-            Output::SessionRefusal(refusal) => {
-                self.shared.set_session_rejection(refusal.map(|it| it.to_string()));
-            }
+            Output::SessionRefusal(refusal) => self.publish_refusal(refusal),
             Output::Describe(description) => {
                 self.rpc.describe(*description, self.connection.outbox())
             }
@@ -91,6 +90,10 @@ impl EventLoop {
             Output::Stopped => self.exit = self.exit.take().or_else(|| self.stopping.take()),
         }
         None
+    }
+
+    fn publish_refusal(&self, refusal: Option<Refusal>) {
+        self.shared.set_session_rejection(refusal.map(|it| it.to_string()));
     }
 
     fn retire_log(&self) {
