@@ -258,7 +258,8 @@ fn kill(state: &mut TaskMachine, now: Now) -> Action {
 
 /// The task record to persist with an action, if it changed. Signals carry no record, so that they
 /// never wait for a slow SD card: another task may already have the slot, and a lease can expire at
-/// any time. A stopped task is recorded after it exits and before its address is reported as free.
+/// any time. A stopped task is recorded at the latest after it exits, and before its address is
+/// reported as free.
 fn record_to_persist(
     state: &mut TaskMachine,
     kind: ActionKind,

@@ -62,7 +62,5 @@ impl HostClaims {
 }
 
 fn has_stale_writer(tasks: &BTreeMap<TaskId, TaskMachine>) -> bool {
-    let writes =
-        |state: &TaskMachine| state.task.spec.container.mounts.iter().any(|it| !it.read_only);
-    tasks.values().any(|state| state.has_stale_record() && writes(state))
+    tasks.values().any(|state| state.has_stale_record() && state.is_writer())
 }

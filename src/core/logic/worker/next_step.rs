@@ -102,6 +102,9 @@ fn start(state: &TaskMachine, now: Time, applied: u64) -> Step {
 }
 
 /// The stop sequence: leave the rotation, stop signal, grace period, SIGKILL.
+///
+/// A writer's record is rewritten once during the grace period, so that a power cut in that period
+/// does not restart it on data that the managers have given up. A leased task cannot restart anyway.
 fn stop(state: &TaskMachine, stopping: Stopping, now: Time, applied: u64) -> Step {
     let out_of_rotation = stopping.generation.is_some_and(|generation| applied >= generation);
     let leave_deadline = stopping.since + ROTATION_LEAVE_TIMEOUT;
@@ -111,10 +114,15 @@ fn stop(state: &TaskMachine, stopping: Stopping, now: Time, applied: u64) -> Ste
     };
     // An expiring lease leaves no time to wait for the proxy.
     let out_of_rotation = out_of_rotation || state.kill_deadline.is_some();
+    let should_persist = state.has_stale_record()
+        && state.is_writer()
+        && !state.is_leased()
+        && state.retry.is_none();
     match (stopping.signalled, stopping.killed) {
         (None, _) if out_of_rotation || now >= leave_deadline => Step::Act(ActionKind::Stop),
         (None, _) => Step::Wait(leave_deadline),
         (Some(at), None) if now >= kill_at(at) => Step::Act(ActionKind::Kill),
+        (Some(_), None) if should_persist => Step::Act(ActionKind::Persist),
         (Some(at), None) => Step::Wait(kill_at(at)),
         (Some(_), Some((at, times))) => {
             let doublings = times.saturating_sub(1).min(KILL_DOUBLINGS_MAX);

@@ -72,6 +72,8 @@ pub(super) struct PersistedState {
     chain_index: Option<u32>,
     /// The task is no longer desired, so it gets no successor after a reboot.
     retired: bool,
+    /// The record has the task's final status.
+    terminated: bool,
     /// The task was started and must never start again.
     started_once: bool,
     /// A scale-down changes this. The host adopts the volumes when it writes the record.
@@ -295,6 +297,11 @@ impl TaskMachine {
         self.task.stops_on_disconnect()
     }
 
+    /// Whether the task has a writable mount.
+    pub(super) fn is_writer(&self) -> bool {
+        self.task.spec.container.mounts.iter().any(|mount| !mount.read_only)
+    }
+
     /// Whether the task is never restarted.
     pub(super) fn runs_once(&self) -> bool {
         self.task.spec.restart.condition == RestartCondition::None
@@ -330,6 +337,7 @@ impl TaskMachine {
             should_run: is_running,
             chain_index: self.chain_index,
             retired: done,
+            terminated: self.is_terminal(),
             started_once,
             keeps_image_volumes: self.task.keeps_image_volumes(),
             unhealthy: self.status.is_unhealthy(),

@@ -25,9 +25,12 @@ impl StoppingWriters {
             let is_running =
                 state.host == HostState::Running || state.current_action == Some(ActionKind::Start);
             let should_stop = state.desired() <= Desired::Stopped || state.is_terminal();
+            // Processes in the host's PID namespace can outlive the container until its cleanup.
+            let awaits_cleanup = state.host == HostState::Exited && state.stopping.is_some();
             // After a power cut, a stale record would start its task beside the successor.
-            let may_write = (is_running && should_stop) || state.has_stale_record();
-            may_write && state.task.spec.container.mounts.iter().any(|mount| !mount.read_only)
+            let may_write =
+                (is_running && should_stop) || awaits_cleanup || state.has_stale_record();
+            may_write && state.is_writer()
         });
         Self(stopping.map(|it| (Arc::clone(&it.task), it.desired() == Desired::Removed)).collect())
     }

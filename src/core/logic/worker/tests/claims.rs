@@ -1,13 +1,16 @@
-//! When the worker lets the host drop a claim.
+//! How the worker keeps a stopped writer from restarting after a power cut.
 
 use std::sync::Arc;
 
 use super::{config, fence};
-use crate::base::time::{Now, Time, Wall};
+use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
 use crate::logic::manager::io::Assignments;
 use crate::logic::worker::Worker;
-use crate::logic::worker::io::{Input, Outcome, Output, RecoveredContainer, RecoveredTask};
+use crate::logic::worker::io::{
+    Action, Exit, Input, Outcome, Output, RecoveredContainer, RecoveredTask,
+};
+use crate::logic::worker::next_step::STOP_GRACE;
 use crate::model::task::{Task, TaskState};
 use crate::model::volume_copy::{ClaimedCopy, Claims};
 
@@ -63,5 +66,52 @@ fn a_claim_outlives_the_record_from_which_its_writer_would_restart() {
             assert_eq!(step(&mut worker, finished(Outcome::Prepared { check: None })), [0; 0]);
         }
         assert_eq!(step(&mut worker, finished(Outcome::Cleaned)), [0]);
+    }
+}
+
+/// The action that the input causes, with the desired and current state in its record.
+fn action(worker: &mut Worker, now: Now, input: Input) -> Option<(Action, Option<[TaskState; 2]>)> {
+    let mut out = Vec::new();
+    worker.step(now, input, &mut out);
+    out.into_iter().find_map(|output| match output {
+        Output::RunAction { action, record, .. } => {
+            Some((action, record.map(|it| [it.task.desired, it.task.status.state])))
+        }
+        _ => None,
+    })
+}
+
+#[test]
+fn a_writer_is_recorded_as_stopped_during_its_grace_period() {
+    use TaskState::{Running, Shutdown};
+    let mut task = fixture::task(1, 1);
+    (task.desired, task.status.state) = (Running, Running);
+    task.spec.container.mounts.push(fixture::volume("data", &[]));
+    let finished = |outcome| Input::ActionFinished { task: task.id, outcome };
+    let failure = Outcome::Failed { err: "disk full".to_owned(), temporary: true, starting: false };
+    for written in [Outcome::Persisted, failure] {
+        let recovered = RecoveredTask {
+            task: task.clone(),
+            networks: Vec::new(),
+            chain_index: None,
+            container: RecoveredContainer::Running { pid: 7 },
+            rebooted: false,
+            check: None,
+        };
+        let worker = &mut Worker::new(config(vec![recovered], fence(0)), NOW);
+        let stop = assignments(&Task { desired: Shutdown, ..task.clone() }, Claims::new());
+        assert!(matches!(action(worker, NOW, stop), Some((Action::Stop, None))));
+        let record = action(worker, NOW, finished(Outcome::Signalled));
+        assert!(matches!(record, Some((Action::Persist, Some([Shutdown, Running])))), "{record:?}");
+        // A write that fails at the last moment does not delay SIGKILL.
+        let after = |span| Now { mono: NOW.mono + span, ..NOW };
+        assert!(action(worker, after(Span(STOP_GRACE.0 - 1)), finished(written)).is_none());
+        let now = after(STOP_GRACE);
+        assert!(matches!(action(worker, now, Input::Tick), Some((Action::Kill, None))));
+        assert!(action(worker, now, finished(Outcome::Signalled)).is_none());
+        let exit =
+            Exit { code: 137, oom: false, shim_lost: false, lease_expired: false, at: Wall(2) };
+        let record = action(worker, now, Input::Exited { task: task.id, exit });
+        assert!(matches!(record, Some((Action::Clean, Some([Shutdown, Shutdown])))), "{record:?}");
     }
 }
