@@ -187,6 +187,8 @@ fn a_standby_that_falls_behind_is_reported_by_every_manager() {
     });
     let check = follower.skep(&["check", "--cluster"]);
     assert!(check.out.contains("s old): the copy is behind"), "{check:?}");
+    let added = run(follower, "volume standby add data");
+    assert!(added.err.contains("WARNING: the standby of data, wal is not being"), "{added:?}");
     let metrics = follower.api_get("/metrics").unwrap();
     let value = |name| {
         metrics.lines().find(|it| it.starts_with(name))?.rsplit(' ').next()?.parse::<f64>().ok()

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
 use super::services::ServicePlan;
-use crate::cli::commands::standby::{PATH, fetch};
+use crate::cli::commands::standby::{PATH, fetch, warn_if_stalled};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::Diagnostics;
@@ -55,13 +55,7 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
             }
             continue;
         }
-        for it in existing.iter().filter(|it| !it.can_copy) {
-            let data = crate::cli::commands::standby::names(it);
-            let problem = crate::base::escape::single_line(&it.problem);
-            ctx.print_error(&format!(
-                "WARNING: the standby of {data} is not being updated: {problem}"
-            ))?;
-        }
+        existing.iter().try_for_each(|it| warn_if_stalled(it, ctx))?;
         applied.push((name, request.settings.clone()));
         let wanted = Settings::from(&request.settings);
         let wanted = Settings { max_age: Some(wanted.max_age()), ..wanted };

@@ -100,6 +100,9 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         names(&added),
         added.holder_name
     ))?;
+    if added.state != "incomplete" {
+        warn_if_stalled(&added, ctx)?;
+    }
     if fences {
         ctx.print_error(
             "Its services restart once. From then on they stop while their node reaches no leader.",
@@ -124,6 +127,14 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         }
     }
     ctx.print_line(&name)
+}
+
+pub(super) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    if standby.can_copy {
+        return Ok(());
+    }
+    let (data, problem) = (names(standby), escape::single_line(&standby.problem));
+    ctx.print_error(&format!("WARNING: the standby of {data} is not being updated: {problem}"))
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {

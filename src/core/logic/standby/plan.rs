@@ -13,6 +13,10 @@ use crate::model::task::Task;
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_move::GROUP_MAX;
 
+/// The problem of a standby after the claims were released to its own node.
+pub(crate) const DISPLACED: &str = "services now use their own copy on the standby's node: save \
+    what you need with 'skep volume restore --into', then remove the standby and add it again";
+
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     /// What the next round copies. The freshness is the record's.
@@ -178,11 +182,7 @@ fn group<'a>(
 /// Another operation that has the data.
 fn conflict(store: &Store, record: &Standby, holder: NodeId) -> Option<String> {
     if holder == record.node {
-        return Some(
-            "services now use their own copy on the standby's node: save what you need with \
-             'skep volume restore --into', then remove the standby and add it again"
-                .to_owned(),
-        );
+        return Some(DISPLACED.to_owned());
     }
     let moves = store.volume_moves();
     let moving = record

@@ -14,6 +14,7 @@ use crate::model::standby::{
     Copied, Freshness, Goal, LEVEL, NodeAction, Phase, Settings, Standby, StandbyCommand,
 };
 use crate::model::task::TaskState;
+use crate::model::volume::ClaimCommand;
 
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data`, which has a current standby on pi2.
@@ -111,6 +112,24 @@ fn a_standby_needs_claimed_data_and_a_node_that_can_take_over() {
     swarm.remove_standby().unwrap();
     assert_refused(swarm.add_standby("data", 1, None), "it is on pi1");
     assert_refused(swarm.add_standby("data", 2, None), "is being deleted");
+}
+
+#[test]
+fn a_standby_on_the_node_that_a_release_chose_must_be_added_again() {
+    let mut swarm = Swarm::with_standby(None);
+    swarm.describe(2, vec![copy("data", 12, 0)], &[]);
+    swarm.0.update_service("db", |it| it.mode = Mode::Replicated { replicas: 0 });
+    swarm.run_workers();
+    let (name, node) = ("data".to_owned(), NodeId::new(2));
+    swarm.execute(Command::ClaimData(ClaimCommand::Choose { name, node })).unwrap();
+    for node in [1, 2] {
+        assert_refused(
+            swarm.add_standby("data", node, None),
+            "remove the standby and add it again",
+        );
+    }
+    swarm.remove_standby().unwrap();
+    swarm.add_standby("data", 1, None).unwrap();
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::moves::{move_claims, require_moved_copies};
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::logic::restore::hold_reason;
-use crate::logic::standby::plan::{Plan, node_name};
+use crate::logic::standby::plan::{DISPLACED, Plan, node_name};
 use crate::model::node::NodeState;
 use crate::model::standby::{
     Copied, Freshness, Goal, Phase, STANDBYS_MAX, Settings, Standby, StandbyCommand,
@@ -63,12 +63,7 @@ fn add(
         existing.retain(|it| !it.is_unconfirmed || node == Some(it.node));
     }
     if !existing.is_empty() {
-        return existing.into_iter().try_for_each(|mut it| {
-            if it.phase == Phase::Copying {
-                it.error.clear();
-            }
-            put(tx, Standby { settings, is_unconfirmed: false, ..it })
-        });
+        return change_settings(tx, existing, settings);
     }
     if tx.standbys().len() >= STANDBYS_MAX {
         return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one"));
@@ -118,6 +113,26 @@ fn add(
         }
     }
     Err(refusal)
+}
+
+/// Also confirms the standbys. Fails if the data is now on each standby's own node.
+fn change_settings(
+    tx: &mut Transaction<'_>,
+    records: Vec<Standby>,
+    settings: Settings,
+) -> Result<(), String> {
+    let is_displaced = |it: &Standby| {
+        it.phase == Phase::Copying && Plan::of(tx.store, it).wanted.holder == it.node
+    };
+    if records.iter().all(is_displaced) {
+        return Err(DISPLACED.to_owned());
+    }
+    records.into_iter().try_for_each(|mut it| {
+        if it.phase == Phase::Copying {
+            it.error.clear();
+        }
+        put(tx, Standby { settings, is_unconfirmed: false, ..it })
+    })
 }
 
 fn remove(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
