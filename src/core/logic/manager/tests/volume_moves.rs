@@ -324,6 +324,25 @@ fn a_release_returns_to_the_source_if_the_target_is_lost_after_the_switch() {
 }
 
 #[test]
+fn the_unused_volumes_of_removed_services_move_together() {
+    let mut swarm = Swarm::new(&["data", "wal", "dump", "files", "other"]);
+    swarm.create("db", &["data", "wal", "files"], |_| {});
+    swarm.create("backup", &["wal", "dump"], |_| {});
+    swarm.create("web", &["files"], |_| {});
+    swarm.create("queue", &["other"], |_| {});
+    for task in ["db.1", "backup.1", "queue.1"] {
+        let id = swarm.0.task(task).service;
+        swarm.execute(Command::RemoveService { id }).unwrap();
+    }
+    swarm.run_workers();
+    swarm.start("data", 2).unwrap();
+    assert_eq!(swarm.current().volumes, ["data", "wal", "dump"]);
+    swarm.advance_to(Phase::Published);
+    swarm.create("backup", &["wal", "dump"], |_| {});
+    assert_eq!([swarm.placement("backup"), swarm.placement("web")], ["pi2", "pi1"]);
+}
+
+#[test]
 fn volumes_that_tasks_mount_together_move_together() {
     let mut swarm = Swarm::new(&["data", "wal", "dump", "other", "q-1", "q-2"]);
     swarm.create("db", &["data", "wal"], |_| {});

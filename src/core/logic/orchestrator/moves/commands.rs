@@ -64,7 +64,8 @@ fn start(
         return Err(format!("it is already on {}", node_name(tx, from)));
     }
     plan::check_node(tx, from)?;
-    let group = plan::find_group(tx, volume, from)?;
+    let mut group = plan::find_group(tx, volume, from)?;
+    group.add_volumes_of_removed_services(tx);
     group.volumes.iter().try_for_each(|name| check_unlocked(tx, name))?;
     group.check_updates(tx)?;
     let to = match to {

@@ -16,7 +16,7 @@ use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, path_volume_name};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::{Mode, Service};
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::is_bind;
+use crate::model::volume::{VolumeRecord, is_bind};
 use crate::model::volume_move::{GROUP_MAX, LEVEL};
 
 /// Volumes that must be on one node.
@@ -121,6 +121,29 @@ impl Group {
         }
         self.add_task(task);
         Ok(())
+    }
+
+    /// If no service uses the group, adds the unused volumes that share a removed service's claim
+    /// with it. That service needs them on one node when it is deployed again.
+    pub(super) fn add_volumes_of_removed_services(&mut self, tx: &mut Transaction<'_>) {
+        if !self.tasks.is_empty() {
+            return;
+        }
+        let from = self.from;
+        let services = |record: VolumeRecord| -> BTreeSet<String> {
+            record.claims.into_iter().filter(|it| it.node == from).map(|it| it.service).collect()
+        };
+        let mut rest: Vec<_> = tx.store.volumes().map(|(name, it)| (name, services(it))).collect();
+        let mut removed = services(tx.volume(&self.volumes[0]));
+        while self.volumes.len() < GROUP_MAX
+            && let Some(at) = rest.iter().position(|(_, users)| !users.is_disjoint(&removed))
+        {
+            let (name, users) = rest.remove(at);
+            if !is_bind(&name) && find_group(tx, &name, from).is_ok_and(|it| it.tasks.is_empty()) {
+                self.add_volume(tx, name);
+                removed.extend(users);
+            }
+        }
     }
 
     fn add_task(&mut self, task: Task) {
