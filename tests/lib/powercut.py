@@ -20,6 +20,10 @@ FLUSH, FUA, DISCARD = 1, 2, 4
 # initramfs has not.
 SUPERBLOCK_REST = 1536
 
+# The header of a commit block in ext4's journal. Its checksum covers the whole block, so a torn one needs an fsck too.
+JOURNAL_COMMIT = struct.pack(">II", 0xC03B3998, 2)
+BLOCK_BYTES = 4096
+
 
 def entries(log):
     magic, version, _, sector_size = struct.unpack("<QQQI", log.read(28))
@@ -60,7 +64,9 @@ def main():
                 continue
             survives = False
             for start in range(0, length, sector):
-                if start == 0 or offset + start != SUPERBLOCK_REST:
+                within = (offset + start) % BLOCK_BYTES
+                is_commit_rest = 0 < within <= start and data.startswith(JOURNAL_COMMIT, start - within)
+                if start == 0 or (offset + start != SUPERBLOCK_REST and not is_commit_rest):
                     survives = chance.random() < 0.5
                 if survives:
                     image.seek(offset + start)
