@@ -237,7 +237,8 @@ check_dhcpcd() {
     assert_tasks_work "beside dhcpcd ${line:-with its defaults}"
     "${host[@]}" dhcpcd --rebind
     net 1 ip link del control
-    "${host[@]}" dhcpcd --exit
+    # dhcpcd can miss a signal that arrives while it removes an interface.
+    "${host[@]}" dhcpcd --exit || "${host[@]}" dhcpcd --exit
     wait "$dhcpcd" || :
     assert_tasks_work "after dhcpcd has reloaded and stopped"
   done
