@@ -137,6 +137,11 @@ pub(crate) fn uses(service: Option<&Service>, task: &Task, record: &Standby) -> 
     local_data(&service.spec, task).iter().any(|data| record.covers(&data.name))
 }
 
+/// Whether a service uses any of the holder's data.
+pub(crate) fn is_used(store: &Store, holder: NodeId, data: &[String]) -> bool {
+    !group(store, holder, data).1.is_empty()
+}
+
 pub(crate) fn node_name(store: &Store, id: NodeId) -> String {
     store.node(id).map_or_else(|| format!("the removed node {id}"), |it| it.display_name())
 }

@@ -30,6 +30,15 @@ impl Swarm {
         swarm
     }
 
+    /// The same with the volume `wal`, copy 12, and the claimed bind source `/srv`.
+    pub(super) fn with_database_group() -> Self {
+        let mut swarm = Self::at_level(crate::model::standby::LEVEL, &[]);
+        swarm.describe(1, vec![copy("data", 11, 0), copy("wal", 12, 0)], &[]);
+        swarm.create("db", &["data", "wal"], |it| with_bind(it, "/srv"));
+        swarm.describe(1, vec![copy("data", 11, 1), copy("wal", 12, 1)], &[]);
+        swarm
+    }
+
     fn choose(&mut self, name: &str, node: u128) -> Result<(), String> {
         let (name, node) = (name.to_owned(), NodeId::new(node));
         self.execute(Command::ClaimData(ClaimCommand::Choose { name, node }))
@@ -117,13 +126,28 @@ fn a_removal_an_import_and_a_choice_each_get_a_new_generation() {
 #[test]
 fn the_claim_of_a_removed_service_outlasts_a_loss_but_not_a_removal() {
     let mut swarm = Swarm::with_identified_database();
-    let id = swarm.0.task("db.1").service;
-    swarm.execute(Command::RemoveService { id }).unwrap();
-    swarm.run_workers();
+    swarm.remove_service("db");
     swarm.describe(1, vec![], &[]);
     assert_eq!(swarm.claims("data").0, [1]);
     swarm.describe(1, vec![], &[11]);
     assert_eq!(swarm.0.manager.store().volumes().count(), 0);
+}
+
+#[test]
+fn a_move_leaves_no_data_of_a_removed_service_behind() {
+    let mut swarm = Swarm::with_database_group();
+    swarm.remove_service("db");
+    let refused = swarm.start("data", 2).unwrap_err();
+    assert!(refused.contains("service db also needs \"/srv\" on pi1"), "{refused}");
+    swarm.choose("/srv", 2).unwrap();
+    swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+    let refused = swarm.start("data", 2).unwrap_err();
+    assert!(refused.contains("service db also needs volume \"wal\": "), "{refused}");
+    assert!(refused.contains("is no longer on pi1"), "{refused}");
+    // The user removes the volume.
+    swarm.describe(1, vec![copy("data", 11, 1)], &[12]);
+    swarm.start("data", 2).unwrap();
+    assert_eq!(swarm.current().volumes, ["data"]);
 }
 
 #[test]

@@ -100,6 +100,32 @@ fn assert_refused(result: Result<(), String>, reason: &str) {
 }
 
 #[test]
+fn a_new_standby_covers_the_data_of_a_removed_service_unless_another_has_taken_over() {
+    for (successor, covered) in [(None, &["/srv", "data", "wal"][..]), (Some("new"), &["data"])] {
+        let mut swarm = Swarm::with_database_group();
+        swarm.remove_service("db");
+        if let Some(name) = successor {
+            swarm.create(name, &["data"], |_| {});
+        }
+        swarm.add_standby("data", 2, None).unwrap();
+        assert_eq!(swarm.standby().copied.data, covered);
+    }
+}
+
+#[test]
+fn a_volume_does_not_move_while_another_of_its_standby_is_missing() {
+    let mut swarm = Swarm::with_database_group();
+    swarm.add_standby("data", 2, None).unwrap();
+    swarm.set_freshness(Freshness::Current);
+    swarm.remove_service("db");
+    swarm.create("new", &["data"], |_| {});
+    swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+    assert_refused(swarm.start("data", 3), "volume \"wal\" is no longer on pi1");
+    swarm.remove_standby().unwrap();
+    swarm.start("data", 3).unwrap();
+}
+
+#[test]
 fn a_standby_needs_claimed_data_and_a_node_that_can_take_over() {
     assert_refused(Swarm::with_identified_database().add_standby("data", 2, None), "--finalize");
     let mut swarm = Swarm::with_standby(None);
@@ -107,7 +133,7 @@ fn a_standby_needs_claimed_data_and_a_node_that_can_take_over() {
     assert_refused(swarm.add_standby("data", 3, Some(Span::ZERO)), "the failover delay");
     swarm.set_availability(3, Availability::Drain);
     assert_refused(swarm.add_standby("data", 3, None), "pi3 accepts no tasks");
-    assert_refused(swarm.start("data", 2), "pi2 is its standby");
+    assert_refused(swarm.start("data", 2), "pi2 has the standby of volume \"data\"");
     assert_refused(swarm.execute(Command::ReleaseVolume("data".into())), "has a standby on pi2");
     swarm.remove_standby().unwrap();
     assert_refused(swarm.add_standby("data", 1, None), "it is on pi1");

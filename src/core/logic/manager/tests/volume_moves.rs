@@ -121,6 +121,12 @@ impl Swarm {
         self.run_workers();
     }
 
+    pub(super) fn remove_service(&mut self, name: &str) {
+        let id = self.0.task(&format!("{name}.1")).service;
+        self.execute(Command::RemoveService { id }).unwrap();
+        self.run_workers();
+    }
+
     /// The workers bring their tasks to the desired states.
     pub(super) fn run_workers(&mut self) {
         let view = self.0.manager.view();
@@ -330,11 +336,9 @@ fn the_unused_volumes_of_removed_services_move_together() {
     swarm.create("backup", &["wal", "dump"], |_| {});
     swarm.create("web", &["files"], |_| {});
     swarm.create("queue", &["other"], |_| {});
-    for task in ["db.1", "backup.1", "queue.1"] {
-        let id = swarm.0.task(task).service;
-        swarm.execute(Command::RemoveService { id }).unwrap();
+    for name in ["db", "backup", "queue"] {
+        swarm.remove_service(name);
     }
-    swarm.run_workers();
     swarm.start("data", 2).unwrap();
     assert_eq!(swarm.current().volumes, ["data", "wal", "dump"]);
     swarm.advance_to(Phase::Published);

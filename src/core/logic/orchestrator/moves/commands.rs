@@ -4,6 +4,7 @@ use super::plan::{self, node_name};
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::manager::io::CommandError;
+use crate::logic::orchestrator::standby;
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::logic::volume_moves::{blocks_final_copy, lacks_volumes};
 use crate::model::volume_copy::{self, Stamp};
@@ -65,7 +66,8 @@ fn start(
     }
     plan::check_node(tx, from)?;
     let mut group = plan::find_group(tx, volume, from)?;
-    group.add_volumes_of_removed_services(tx);
+    group.add_data_of_removed_services(tx)?;
+    group.volumes.iter().try_for_each(|name| standby::check_intact(tx, name, from))?;
     group.volumes.iter().try_for_each(|name| check_unlocked(tx, name))?;
     group.check_updates(tx)?;
     let to = match to {

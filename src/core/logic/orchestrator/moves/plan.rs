@@ -10,13 +10,15 @@ use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::orchestrator::standby;
 use crate::logic::orchestrator::transaction::{SlotKey, Transaction, satisfies_constraints};
-use crate::logic::orchestrator::volumes::{copies, group_members, is_remote, problem};
+use crate::logic::orchestrator::volumes::{
+    claimed_beside, copies, group_members, is_remote, problem,
+};
 use crate::logic::volumes::{NamedMount, local_data, named_mounts, shared_data};
 use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, path_volume_name};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::{Mode, Service};
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{VolumeRecord, is_bind};
+use crate::model::volume::is_bind;
 use crate::model::volume_move::{GROUP_MAX, LEVEL};
 
 /// Volumes that must be on one node.
@@ -27,6 +29,8 @@ pub(super) struct Group {
     pub(super) volumes: Vec<String>,
     /// An unassigned sample task for each slot that has to move with the volumes.
     pub(super) tasks: Vec<Task>,
+    /// The names of removed services, each with a bind source that it has claimed.
+    binds_of_removed: BTreeSet<(String, String)>,
 }
 
 /// The node whose copy of the volume the services use or would use.
@@ -60,7 +64,12 @@ pub(super) fn find_group(
     name: &str,
     from: NodeId,
 ) -> Result<Group, String> {
-    let mut group = Group { from, volumes: vec![name.to_owned()], tasks: Vec::new() };
+    let mut group = Group {
+        from,
+        volumes: vec![name.to_owned()],
+        tasks: Vec::new(),
+        binds_of_removed: BTreeSet::new(),
+    };
     let mut next = 0;
     while let Some(name) = group.volumes.get(next).cloned() {
         if is_remote(tx, from, &name) {
@@ -68,9 +77,7 @@ pub(super) fn find_group(
         }
         // The move would give a copy that is not the claimed one a new generation.
         problem(tx, &name, from).map_or(Ok(()), Err)?;
-        if group.volumes.len() > GROUP_MAX {
-            return Err(format!("more than {GROUP_MAX} volumes would have to move together"));
-        }
+        group.check_size()?;
         let (store, image_path) = (tx.store, tx.volume(&name).image_path);
         for service in store.services() {
             for slot in candidate_slots(service, &name, &image_path) {
@@ -123,27 +130,39 @@ impl Group {
         Ok(())
     }
 
-    /// If no service uses the group, adds the unused volumes that share a removed service's claim
-    /// with it. That service needs them on one node when it is deployed again.
-    pub(super) fn add_volumes_of_removed_services(&mut self, tx: &mut Transaction<'_>) {
-        if !self.tasks.is_empty() {
-            return;
-        }
-        let from = self.from;
-        let services = |record: VolumeRecord| -> BTreeSet<String> {
-            record.claims.into_iter().filter(|it| it.node == from).map(|it| it.service).collect()
-        };
-        let mut rest: Vec<_> = tx.store.volumes().map(|(name, it)| (name, services(it))).collect();
-        let mut removed = services(tx.volume(&self.volumes[0]));
-        while self.volumes.len() < GROUP_MAX
-            && let Some(at) = rest.iter().position(|(_, users)| !users.is_disjoint(&removed))
-        {
-            let (name, users) = rest.remove(at);
-            if !is_bind(&name) && find_group(tx, &name, from).is_ok_and(|it| it.tasks.is_empty()) {
-                self.add_volume(tx, name);
-                removed.extend(users);
+    /// If no service uses the group, adds the binds and the unused volumes that removed services
+    /// have claimed beside it.
+    pub(super) fn add_data_of_removed_services(
+        &mut self,
+        tx: &mut Transaction<'_>,
+    ) -> Result<(), String> {
+        let mut next = 0;
+        while let Some(name) = self.volumes.get(next).filter(|_| self.tasks.is_empty()) {
+            for (other, service) in claimed_beside(tx, name, self.from) {
+                if is_bind(&other) {
+                    self.binds_of_removed.insert((service, other));
+                } else if !self.volumes.contains(&other) {
+                    let group = find_group(tx, &other, self.from).map_err(|reason| {
+                        format!(
+                            "the removed service {service} also needs volume {other:?}: {reason}"
+                        )
+                    })?;
+                    if group.tasks.is_empty() {
+                        self.add_volume(tx, other);
+                        self.check_size()?;
+                    }
+                }
             }
+            next += 1;
         }
+        Ok(())
+    }
+
+    fn check_size(&self) -> Result<(), String> {
+        if self.volumes.len() > GROUP_MAX {
+            return Err(format!("more than {GROUP_MAX} volumes would have to move together"));
+        }
+        Ok(())
     }
 
     fn add_task(&mut self, task: Task) {
@@ -170,16 +189,19 @@ impl Group {
 
     /// Checks that the node has the bind sources of the group. skep does not copy host paths.
     fn check_binds(&self, tx: &Transaction<'_>, to: NodeId) -> Result<(), String> {
-        for service in self.tasks.iter().filter_map(|task| tx.store.service(task.service)) {
-            let is_left_behind = |name: &String| {
-                let record = tx.volume(name);
-                is_bind(name) && record.is_claimed_on(self.from) && !record.is_claimed_on(to)
-            };
-            if let Some(path) = shared_data(&service.spec).into_iter().find(is_left_behind) {
-                let (name, host) = (&service.spec.name, node_name(tx, self.from));
-                let advice = copy_bind_advice(&path, &node_name(tx, to));
-                return Err(format!("service {name} also needs {path:?} on {host}: {advice}"));
+        let check = |service: &str, path: &str| {
+            let record = tx.volume(path);
+            if is_bind(path) && record.is_claimed_on(self.from) && !record.is_claimed_on(to) {
+                let host = node_name(tx, self.from);
+                let advice = copy_bind_advice(path, &node_name(tx, to));
+                return Err(format!("service {service} also needs {path:?} on {host}: {advice}"));
             }
+            Ok(())
+        };
+        self.binds_of_removed.iter().try_for_each(|(service, path)| check(service, path))?;
+        for service in self.tasks.iter().filter_map(|task| tx.store.service(task.service)) {
+            let name = service.spec.name.as_str();
+            shared_data(&service.spec).iter().try_for_each(|path| check(name, path))?;
             if service.spec.labels.get(LABEL_PINNED_NODE) == Some(&self.from.to_string()) {
                 return Err(format!(
                     "an earlier deploy has pinned service {} to its node: deploy its stack again",

@@ -5,8 +5,9 @@ use crate::base::id::NodeId;
 use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::moves::{move_claims, require_moved_copies};
 use crate::logic::orchestrator::transaction::Transaction;
+use crate::logic::orchestrator::volumes::claimed_beside;
 use crate::logic::restore::hold_reason;
-use crate::logic::standby::plan::{DISPLACED, Plan, node_name};
+use crate::logic::standby::plan::{DISPLACED, Plan, is_used, node_name};
 use crate::model::node::NodeState;
 use crate::model::standby::{
     Copied, Freshness, Goal, Phase, STANDBYS_MAX, Settings, Standby, StandbyCommand,
@@ -75,6 +76,7 @@ fn add(
         [] => return Err("no service has claimed it: start a service that writes to it, and see 'skep volume ls --cluster --binds'".to_owned()),
         _ => return Err("services use separate copies on several nodes: give each its own name".to_owned()),
     };
+    let data = initial_data(tx, name, holder);
     let nodes = tx.store.nodes().map(|it| it.id);
     let mut nodes: Vec<_> =
         nodes.filter(|it| *it != holder && node.is_none_or(|node| node == *it)).collect();
@@ -83,7 +85,7 @@ fn add(
     for node in nodes {
         let copied = Copied {
             holder,
-            data: vec![name.to_owned()],
+            data: data.clone(),
             images: <_>::default(),
             freshness: Freshness::Incomplete,
         };
@@ -113,6 +115,24 @@ fn add(
         }
     }
     Err(refusal)
+}
+
+/// The named data. If no service uses it, also what removed services have claimed beside it.
+fn initial_data(tx: &Transaction<'_>, name: &str, holder: NodeId) -> Vec<String> {
+    let mut data = vec![name.to_owned()];
+    if is_used(tx.store, holder, &data) {
+        return data;
+    }
+    let mut next = 0;
+    while let Some(name) = data.get(next) {
+        for (other, _) in claimed_beside(tx, name, holder) {
+            if !data.contains(&other) {
+                data.push(other);
+            }
+        }
+        next += 1;
+    }
+    data
 }
 
 /// Also confirms the standbys. Fails if the data is now on each standby's own node.

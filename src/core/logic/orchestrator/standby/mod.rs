@@ -6,6 +6,7 @@ mod commands;
 
 pub(crate) use self::commands::execute;
 use super::transaction::Transaction;
+use super::volumes::problem;
 use crate::base::id::NodeId;
 use crate::logic::standby::plan::{node_name, uses};
 use crate::model::node::NodeState;
@@ -68,10 +69,20 @@ pub(super) fn check_move(tx: &Transaction<'_>, name: &str, to: NodeId) -> Result
     if tx.standbys().iter().any(|it| it.covers(name) && it.node == to) {
         let host = node_name(tx.store, to);
         return Err(format!(
-            "{host} is its standby: run 'skep volume promote {name} {host}' instead"
+            "{host} has the standby of volume {name:?}: run 'skep volume promote {name} {host}' instead"
         ));
     }
     check_idle(tx, name)
+}
+
+/// Fails if the volume's standby also covers data that is missing or outdated on `from`. After a
+/// move of the volume alone, a promotion would bring back only a part of the standby's instant.
+pub(super) fn check_intact(tx: &Transaction<'_>, name: &str, from: NodeId) -> Result<(), String> {
+    let records = tx.standbys().iter().filter(|it| it.can_replace(name));
+    let damage = records.flat_map(|it| &it.copied.data).find_map(|it| problem(tx, it, from));
+    damage.map_or(Ok(()), |it| {
+        Err(format!("{it}. 'skep volume promote {name}' uses the standby of both volumes instead"))
+    })
 }
 
 /// Fails during a promotion or a restore.

@@ -13,13 +13,14 @@
 //! that have no claim.
 //!
 //! This file keeps the claims in step with the tasks. [`identity`] ties them to one copy, [`locate`]
-//! finds a task's node, [`image_volumes`] adds the paths that images declare, and [`commands`]
-//! changes claims at the user's request.
+//! finds a task's node, [`image_volumes`] adds the paths that images declare, [`removed`] groups the
+//! claims of removed services, and [`commands`] changes claims at the user's request.
 
 mod commands;
 mod identity;
 mod image_volumes;
 mod locate;
+mod removed;
 
 use crate::base::collections::BTreeSet;
 
@@ -30,6 +31,7 @@ pub(super) use self::image_volumes::{
     has_image_volumes, keeps_image_volumes, prepare_task, slot_of_image_volumes,
 };
 pub(super) use self::locate::{group_members, group_nodes, locate};
+pub(super) use self::removed::claimed_beside;
 use super::transaction::{SlotKey, Transaction};
 use super::{moves, nodes};
 use crate::base::id::{NodeId, TaskId};
