@@ -299,16 +299,22 @@ fn a_task_keeps_its_address_while_it_is_stopping() {
 
 #[test]
 fn a_task_that_must_not_run_twice_is_not_kept_beside_a_confirmed_one() {
-    for (is_confirmed, is_kept) in [(false, true), (true, false)] {
-        let mut store = restored(Vec::new());
+    use crate::model::service::OnDisconnect::{Keep, Stop};
+    for (on_disconnect, is_confirmed, is_kept) in
+        [(Stop, false, true), (Stop, true, false), (Keep, true, true)]
+    {
+        // The definition is older than the restore, so it does not supersede the task by itself.
+        let mut service = Service { spec_version: 1, ..fixture::service(1, "web") };
+        service.spec.task = task(10, 2).spec;
+        let mut store = restored(vec![Object::Service(Box::new(service))]);
         if is_confirmed {
             reconnect(&mut store, 2, vec![task(10, 2)]);
         }
         let mut late = Task { addresses: Vec::new(), ..task(11, 3) };
         late.spec.container.mounts.clear();
-        late.spec.on_disconnect = crate::model::service::OnDisconnect::Stop;
+        late.spec.on_disconnect = on_disconnect;
         reconnect(&mut store, 3, vec![late]);
-        assert_eq!(active(&store).contains(&TaskId::new(11)), is_kept);
+        assert_eq!(active(&store).contains(&TaskId::new(11)), is_kept, "{on_disconnect:?}");
     }
 }
 
