@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154,SC2034 # swarm.sh sets and reads the swarm_ variables.
 # Machines named pi1, pi2, … that can lose power, and images of Debian's programs for them.
 # Source this after tests/lib/swarm.sh. It needs tests/upgrade/lib.sh.
 
@@ -44,7 +44,8 @@ boards_stop() {
   local n
   for n in $(seq "$swarm_size"); do
     [ -e "/run/netns/$swarm_ns$n" ] || machine_network "$n"
-    kill -0 "${swarm_pids[n]}" 2>/dev/null || (machine_start "$n")
+    # A subshell may have restarted the daemon, so swarm_pids can be stale.
+    pgrep -f "daemon --data-root $swarm_dir/$n/" >/dev/null || (machine_start "$n")
     swarm_pids[n]=$(pgrep -f "daemon --data-root $swarm_dir/$n/")
   done
   swarm_stop
