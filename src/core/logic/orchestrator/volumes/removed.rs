@@ -1,7 +1,7 @@
 //! Finds the data that a removed service needs on one node when it is deployed again.
 //!
-//! Only its claims remain. They do not tell slots or earlier specs apart, so everything that its
-//! name has claimed on a node counts as one group.
+//! After a removal, the store keeps only the service's claims. A claim records no slot or spec
+//! version, so all claims with one service name on one node form one group.
 
 use super::claiming_service;
 use crate::base::id::NodeId;
