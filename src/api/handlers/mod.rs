@@ -51,7 +51,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
     match route(&request.method, &path) {
         Route::Ping => Ok(system::ping(engine, request)),
         Route::Version => Ok(system::version(engine)),
-        Route::Info => system::info(engine, request.query.flag("floatingIpHolder")),
+        Route::Info => system::info(engine, &request.query),
         Route::Metrics => Ok(super::metrics::get(engine)),
         Route::Auth => registry_auth::login(engine, request),
         Route::RegistryAuthUpdate => registry_auth::update(engine, request),

@@ -3,6 +3,7 @@
 use super::container;
 use crate::api::convert;
 use crate::api::errors::ApiError;
+use crate::api::query::Query;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::api::version::{API_VERSION, API_VERSION_MIN};
@@ -92,7 +93,8 @@ const TWO_MANAGERS_WARNING: &str = "WARNING: Running Swarm in a two-manager conf
     Add another manager, or demote one of the two.";
 
 /// `GET /info`. Finding the holder of the floating IP can take seconds, so the client must ask for it.
-pub(super) fn info(engine: &dyn Engine, wants_holder: bool) -> Result<Reply, ApiError> {
+/// The node's warnings need a run of `nft`, so the client may skip them.
+pub(super) fn info(engine: &dyn Engine, query: &Query) -> Result<Reply, ApiError> {
     let host = engine.host_info();
     let mut info = base_info(host);
     engine.images().describe_registries(&mut info.registry_config);
@@ -101,7 +103,9 @@ pub(super) fn info(engine: &dyn Engine, wants_holder: bool) -> Result<Reply, Api
     }
     info.debug = log::max_level() >= log::LevelFilter::Debug;
     info.images = engine.images().list().len() as u64;
-    info.warnings = engine.warnings().iter().map(|it| format!("WARNING: {}", it.text)).collect();
+    if !query.flag("skipNodeWarnings") {
+        info.warnings.extend(engine.warnings().iter().map(|it| format!("WARNING: {}", it.text)));
+    }
     count_containers(&mut info, engine);
     match engine.swarm() {
         SwarmState::Active { node, manager: true, .. } => {
@@ -109,7 +113,7 @@ pub(super) fn info(engine: &dyn Engine, wants_holder: bool) -> Result<Reply, Api
             match engine.view() {
                 Ok(view) => {
                     info.swarm = swarm(engine, &view);
-                    if wants_holder {
+                    if query.flag("floatingIpHolder") {
                         info.swarm.floating_ip_holder = super::floating_ip::holder(engine, &view);
                     }
                     info.warnings.extend_from_slice(&info.swarm.warnings);

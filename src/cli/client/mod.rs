@@ -31,6 +31,7 @@ pub(crate) use crate::http_client::{Body, encode};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::engine::ErrorBody;
 use crate::model::engine::reflect::Reflect;
+use crate::model::engine::system::Info;
 
 /// The Engine API version that the client requests.
 pub(crate) const API_VERSION: &str = "1.51";
@@ -153,6 +154,11 @@ impl Client {
     pub(crate) fn get<T: Reflect + Default>(&self, path: &str) -> Result<T, CliError> {
         let text = self.get_text(path)?;
         json::decode(&text)
+    }
+
+    /// The daemon's host name and swarm membership. Omits the node's warnings, which are slow to collect.
+    pub(crate) fn brief_info(&self) -> Result<Info, CliError> {
+        self.get("/info?skipNodeWarnings=1")
     }
 
     /// The JSON text at a path, as the daemon sent it.

@@ -23,7 +23,7 @@ pub(crate) struct NodeClient {
 /// The nodes that are not down, sorted by name. On a worker or without a quorum, only the daemon's
 /// own node. Prints a warning about nodes that a manager has to leave out.
 pub(crate) fn reachable(client: &Client) -> Result<Vec<NodeClient>, CliError> {
-    let Info { name: hostname, swarm, .. } = client.get("/info")?;
+    let Info { name: hostname, swarm, .. } = client.brief_info()?;
     if !swarm.error.is_empty() {
         error_line("skep: warning: the swarm has no leader, so other nodes are missing")?;
     }

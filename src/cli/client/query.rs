@@ -4,7 +4,6 @@ use super::{Client, encode};
 use crate::base::collections::BTreeMap;
 use crate::cli::error::CliError;
 use crate::cli::parse::value::Filter;
-use crate::model::engine::system::Info;
 
 /// `filters=…` of a query: `{"key":{"value":true}}`.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +44,7 @@ pub(crate) fn resolve_node(client: &Client, name: &str) -> Result<String, CliErr
     if name != "self" {
         return Ok(name.to_owned());
     }
-    let info: Info = client.get("/info")?;
+    let info = client.brief_info()?;
     if info.swarm.node_id.is_empty() {
         // A node request makes the daemon report why there is no node ID.
         client.get_text("/nodes/self")?;

@@ -20,7 +20,7 @@ use crate::cli::text::{capitalize, write_if_set};
 use crate::model::engine::Warnings;
 use crate::model::engine::node::{Node, NodeSpec};
 use crate::model::engine::swarm::TlsInfo;
-use crate::model::engine::system::{Info, SwarmInfo};
+use crate::model::engine::system::SwarmInfo;
 use crate::model::engine::task::{LocalTasks, Task};
 
 const LISTING: Listing<'_> = Listing {
@@ -160,7 +160,7 @@ fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let swarm = if nodes.is_empty() || args.quiet {
         SwarmInfo::default()
     } else {
-        ctx.client.get::<Info>("/info")?.swarm
+        ctx.client.brief_info()?.swarm
     };
     nodes.sort_by(|a, b| natural_cmp(&a.description.hostname, &b.description.hostname));
     let rows: Vec<Row> = nodes.iter().map(|node| node_row(node, &swarm)).collect();

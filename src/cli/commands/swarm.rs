@@ -17,7 +17,6 @@ use crate::model::engine::swarm::{
     CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, RaftConfig,
     Swarm as SwarmJson, SwarmSpec,
 };
-use crate::model::engine::system::Info;
 
 /// Delay between attempts of `join --retry`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -206,7 +205,7 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
             Err(error) => return Err(error),
         }
     }
-    let info: Info = ctx.client.get("/info")?;
+    let info = ctx.client.brief_info()?;
     let role = if info.swarm.control_available { "manager" } else { "worker" };
     ctx.print_line(&format!("This node joined a swarm as a {role}."))?;
     if info.swarm.control_available {
@@ -251,7 +250,7 @@ fn token(ctx: &Context, role: &str) -> Result<String, CliError> {
 
 /// The command that joins another host, or `None` if this node is not a manager.
 fn join_command(ctx: &Context, role: &str) -> Result<Option<String>, CliError> {
-    let info: Info = ctx.client.get("/info")?;
+    let info = ctx.client.brief_info()?;
     let node: Node = ctx.client.get(&format!("/nodes/{}", info.swarm.node_id))?;
     let Some(status) = node.manager_status else { return Ok(None) };
     Ok(Some(format!("skep join --token {} {}", token(ctx, role)?, status.addr)))

@@ -9,12 +9,11 @@ use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
 use crate::cli::input::prompt;
 use crate::model::engine::swarm::{Swarm, UnlockKey};
-use crate::model::engine::system::Info;
 use crate::model::floating_ip;
 
 /// Unlocks this manager with a key from the terminal or from standard input.
 pub(crate) fn unlock(ctx: &mut Context) -> Result<(), CliError> {
-    let info: Info = ctx.client.get("/info")?;
+    let info = ctx.client.brief_info()?;
     match info.swarm.local_node_state.as_str() {
         "locked" => {}
         "" | "inactive" => return Err(plain("Error: This node is not part of a swarm")),

@@ -207,7 +207,7 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
 
 /// A client for the named node. A worker can name only itself.
 fn client_for(client: &Client, node: &str) -> Result<Client, CliError> {
-    let Info { name, swarm, .. } = client.get("/info")?;
+    let Info { name, swarm, .. } = client.brief_info()?;
     if node == "self" || node == swarm.node_id || (node == name && !swarm.control_available) {
         return Ok(client.clone());
     }

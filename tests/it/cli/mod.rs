@@ -155,7 +155,10 @@ fn init_and_leave() {
     let mock = Mock::start(vec![
         ("/_ping", Response::Json(200, "OK".to_owned())),
         ("POST /v1.51/swarm/init", ok(json!("v5bmodh5enjrv3f2iucyvo5u4"))),
-        ("GET /v1.51/info", ok(json!({"Swarm": {"NodeID": "v5bmodh5enjrv3f2iucyvo5u4"}}))),
+        (
+            "GET /v1.51/info?skipNodeWarnings=1",
+            ok(json!({"Swarm": {"NodeID": "v5bmodh5enjrv3f2iucyvo5u4"}})),
+        ),
         ("GET /v1.51/nodes/v5bm", ok(json!({"ManagerStatus": {"Addr": "10.0.0.1:2377"}}))),
         (
             "GET /v1.51/swarm",
@@ -272,7 +275,10 @@ fn nodes_are_listed_by_name_with_a_star() {
         ("GET /v1.51/nodes/nope", error_response(404, "node nope not found")),
         ("GET /v1.51/nodes/v5bm", ok(nodes[1].clone())),
         ("GET /v1.51/nodes", ok(nodes)),
-        ("GET /v1.51/info", ok(json!({"Swarm": {"NodeID": "v5bmodh5enjrv3f2iucyvo5u4"}}))),
+        (
+            "GET /v1.51/info?skipNodeWarnings=1",
+            ok(json!({"Swarm": {"NodeID": "v5bmodh5enjrv3f2iucyvo5u4"}})),
+        ),
     ]);
     expect![[r#"
         ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION

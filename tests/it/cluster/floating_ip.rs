@@ -281,6 +281,9 @@ fn unusable_addresses_are_refused_and_the_setting_can_change() {
     assert!(!has_warning());
     ip(&cluster.bridge, &format!("addr add {IP}/24 dev br0"));
     holder.wait("the holder warns about the other host", || has_warning().then_some(()));
+    let brief = holder.api("/info?skipNodeWarnings=1");
+    assert_eq!(brief["Swarm"]["NodeID"], holder.api("/info")["Swarm"]["NodeID"]);
+    assert!(!brief["Warnings"].to_string().contains("uses the floating"), "{brief}");
 
     cluster.set_floating_ip("10.8.0.50");
     manager.wait("the worker holds only the new address", || {

@@ -34,7 +34,7 @@ pub(super) fn choose(
     requested: Option<&str>,
     is_import: bool,
 ) -> Result<Target, CliError> {
-    let Info { name: hostname, swarm, .. } = client.get("/info")?;
+    let Info { name: hostname, swarm, .. } = client.brief_info()?;
     if !swarm.control_available || !swarm.error.is_empty() {
         if let Some(node) = requested.filter(|node| *node != hostname && *node != swarm.node_id) {
             return Err(plain(format!(
