@@ -155,7 +155,7 @@ pub struct NodeRequest {
     pub name: String,
     pub data: Vec<String>,
     pub action: NodeAction,
-    /// [`Summary::source_clock`] of the last round in which the leader saw a change, or 0.
+    /// [`Summary::source_clock`] that the standby had stored after this leader's last round, or 0.
     pub last_change: u64,
 }
 

@@ -30,7 +30,7 @@ struct Progress {
 }
 
 /// Relays until both nodes report success, one fails, or `report` returns false. Returns the
-/// summary of a round.
+/// summary of a round, with the source clock that the target has stored.
 pub(super) fn run(
     source: Link<'_>,
     target: Link<'_>,
@@ -97,6 +97,10 @@ fn forward(
             Message::Offer(it) => progress.total.store(it.usage.content_bytes, Ordering::Relaxed),
             Message::Progress(done) => progress.done.store(*done, Ordering::Relaxed),
             Message::Round(RoundMessage::Commit(it)) => *progress.summary.lock() = *it,
+            Message::Round(RoundMessage::Stored(clock)) => {
+                progress.summary.lock().source_clock = *clock;
+                continue;
+            }
             Message::Change(_) => {
                 _ = progress.done.fetch_add(reader.data().len() as u64, Ordering::Relaxed)
             }

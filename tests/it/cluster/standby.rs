@@ -209,6 +209,10 @@ fn a_standby_with_an_old_disk_image_is_not_promoted_as_current() {
     fs::write(file(&cluster.nodes[1], "wal", "row"), "copied").unwrap();
     add(&cluster, "--interval 1s");
     wait_for_round(&cluster.nodes[0]);
+    // The new leader sees only rounds that send nothing.
+    cluster.nodes[0].kill_daemon();
+    cluster.nodes[0].start_daemon();
+    wait_for_round(&cluster.nodes[0]);
     power_cut(&mut cluster.nodes[1]);
     cluster.wait_state(0, 1, "down");
     fs::remove_dir_all(&copies).and_then(|()| fs::rename(image, copies)).unwrap();

@@ -2,8 +2,8 @@
 //!
 //! The standby fetches the services' images after a round, and the next round waits for that. An
 //! image update proceeds without its restore point if rounds are failing, and may do so just after
-//! a leader change. An old disk image on the standby is noticed only if this leader has copied a
-//! change since.
+//! a leader change. An old disk image on the standby is noticed only if this leader has completed a
+//! round.
 
 use super::Context;
 use super::io::Action;
@@ -104,10 +104,7 @@ impl Rounds {
         let rest = now + now.since(start).min(interval);
         match result {
             Ok(summary) => {
-                self.is_distrusted = false;
-                if summary.sent_bytes > 0 {
-                    self.last_change = summary.source_clock;
-                }
+                (self.is_distrusted, self.last_change) = (false, summary.source_clock);
                 self.duration = now.since(start);
                 self.copied_at = start + summary.captured_after.min(self.duration);
                 (self.last, self.failures, self.error) = (Some((copied, summary)), 0, None);

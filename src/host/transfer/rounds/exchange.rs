@@ -32,6 +32,8 @@ pub(crate) enum RoundMessage {
     },
     Commit(Summary),
     Suspend,
+    /// From a standby to the leader, after a round: the [`Summary::source_clock`] on its disk.
+    Stored(u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

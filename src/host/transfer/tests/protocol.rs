@@ -141,6 +141,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         RoundMessage::Entry { name: b"f".to_vec(), header: 1 },
         RoundMessage::Commit(summary),
         RoundMessage::Suspend,
+        RoundMessage::Stored(1),
     ];
     let changes = [
         Change::Put { path: path.clone(), kind: FileKind::Fifo, metadata: Metadata::sample() },

@@ -24,7 +24,8 @@ use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::mounts::require_mounted;
 use crate::host::transfer::replica::{Member, Members, Memory, Replica};
-use crate::host::transfer::rounds::{Index, Source, Tree, exchange};
+use crate::host::transfer::rounds::exchange::{self, RoundMessage};
+use crate::host::transfer::rounds::{Index, Source, Tree};
 use crate::host::transfer::{Channel, Message, PassError};
 use crate::model::restore_point::Reason;
 use crate::model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
@@ -192,7 +193,8 @@ impl Volumes {
         let mut memory = self.standbys.received.lock().remove(&request.name).unwrap_or_default();
         let result = replica.receive((request.id, round), members, &mut memory, reserve(), channel);
         self.standbys.received.lock().insert(request.name.clone(), memory);
-        result
+        result?;
+        channel.send(&Message::Round(RoundMessage::Stored(replica.state.summary.source_clock)))
     }
 
     fn discard_copy(&self, request: &NodeRequest) -> Result<(), PassError> {
