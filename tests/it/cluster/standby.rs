@@ -1,7 +1,9 @@
 //! A service continues on its standby copy, and returns to its restore points.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
+use std::process::Stdio;
 
 use serde_json::Value;
 
@@ -9,7 +11,7 @@ use super::volume_moves::{assert_fails, file, run, wait_for_writer, writer_on_a_
 use super::{Cluster, task_nodes};
 use crate::backup::{path_in, with_passphrase};
 use crate::crash_recovery::power_cut;
-use crate::node::{Node, run_checked};
+use crate::node::{CommandOutput, Node, SKEP, run_checked};
 
 fn standby(manager: &Node) -> Value {
     manager.api("/skep/standbys")[0].clone()
@@ -217,8 +219,19 @@ fn a_standby_with_an_old_disk_image_is_not_promoted_as_current() {
     cluster.wait_state(0, 1, "down");
     fs::remove_dir_all(&copies).and_then(|()| fs::rename(image, copies)).unwrap();
     let manager = &cluster.nodes[0];
+    let mut command = manager.command(SKEP);
+    command.args(["volume", "promote", "data"]).stdin(Stdio::piped());
+    let mut asking = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    asking.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
     assert_fails(manager, "volume promote -f data", "older than its last round");
-    manager.wait("it is behind", || (standby(manager)["State"] == "behind").then_some(()));
+    let status = standby(manager);
+    assert!(status["State"] == "behind" && status["CanCopy"] != true, "{status}");
+
+    // The open question has shown the wrong age.
+    asking.stdin.take().unwrap().write_all(b"y\n").unwrap();
+    let answered = CommandOutput::from_output(asking.wait_with_output().unwrap());
+    assert!(answered.code == 1 && answered.err.contains("has fallen behind"), "{answered:?}");
     run(manager, "volume promote -f data");
 }
 

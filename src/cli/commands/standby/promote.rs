@@ -35,6 +35,14 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
         .map_or_else(|| "of unknown age".to_owned(), |_| format!("{} old", age(&standby)));
     let copy = format!("The copy of {} on {to} is {age}.", names(&standby));
     ask(&format!("{copy}\n{effect}\nIts restore points are deleted."), args.force, ctx)?;
+    // The leader may have found an old disk image while the question was open.
+    let is_behind = |it: &Standby| it.id == standby.id && it.state == "behind";
+    if !is_behind(&standby) && fetch(&ctx.client)?.iter().any(is_behind) {
+        return Err(plain(format!(
+            "the standby was not promoted: the copy on {to} has fallen behind since its age was \
+             shown: run the command again"
+        )));
+    }
     let may_retry = args.force && standby.can_copy;
     let mut failure = attempt(&standby, !standby.can_copy, may_retry, ctx)?;
     if let Some(cause) = failure.as_ref().filter(|_| may_retry) {

@@ -122,11 +122,14 @@ impl Rounds {
     }
 
     /// The standby may lack what this leader has copied, as on an old disk image. Until the next
-    /// round, the copy is behind, and its age comes from its restore points.
-    pub(super) fn distrust(&mut self) {
-        if std::mem::take(&mut self.last_change) > 0 {
+    /// round, the copy is behind, and its age comes from its restore points. Returns whether it has
+    /// marked the copy.
+    pub(super) fn distrust(&mut self) -> bool {
+        let has_copied = std::mem::take(&mut self.last_change) > 0;
+        if has_copied {
             (self.last, self.is_distrusted) = (None, true);
         }
+        has_copied
     }
 
     pub(super) fn end_fetch(&mut self, now: Time, image: String, error: Option<String>) {

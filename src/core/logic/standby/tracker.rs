@@ -11,7 +11,9 @@ use crate::logic::manager::io::CommandError;
 use crate::logic::volume_moves::io::Failure;
 use crate::model::node::NodeState;
 use crate::model::restore_point::Reason;
-use crate::model::standby::{Freshness, Goal, NodeAction, Phase, Standby, StandbyCommand, Summary};
+use crate::model::standby::{
+    Copied, Freshness, Goal, NodeAction, Phase, Standby, StandbyCommand, Summary,
+};
 use crate::model::task::{LEASE, LEASE_MARGIN};
 use crate::model::volume_move::EPOCH_SHIFT;
 
@@ -113,7 +115,12 @@ impl Tracker {
 
     /// Returns whether it has started an operation.
     pub(super) fn step(&mut self, may_start: bool, cx: &mut Context<'_>) -> bool {
-        self.health.set_absent(cx.now.mono, absence(self.plan.wanted.holder, cx).is_some());
+        let absent = absence(self.plan.wanted.holder, cx);
+        self.health.set_absent(cx.now.mono, absent.is_some());
+        if self.record.phase == Phase::Copying {
+            let problem = self.plan.round_problem.clone().or(absent);
+            self.waiting = problem.or_else(|| absence(self.record.node, cx));
+        }
         if self.is_proposing || !cx.is_due(self.retry_at) {
             return false;
         }
@@ -147,8 +154,6 @@ impl Tracker {
     /// Keeps the record up to date, and begins a failover.
     fn supervise(&mut self, cx: &mut Context<'_>) {
         let Standby { id, step, node, settings, .. } = self.record;
-        let absent = || absence(self.plan.wanted.holder, cx).or_else(|| absence(node, cx));
-        self.waiting = self.plan.round_problem.clone().or_else(absent);
         let failed_since = self.health.failed_since();
         let copied =
             self.rounds.copied(&self.record, &self.plan, failed_since, self.waiting.is_some(), cx);
@@ -262,7 +267,11 @@ impl Tracker {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
                 self.health.set_disk_error(now, result.clone().err());
             }
-            Action::OnStandby(NodeAction::CheckCopy) if is_refused => self.rounds.distrust(),
+            // The update precedes the abort, so that no user or new leader sees the copy as current.
+            Action::OnStandby(NodeAction::CheckCopy) if is_refused && self.rounds.distrust() => {
+                let copied = Copied { freshness: Freshness::Behind, ..self.record.copied.clone() };
+                self.propose(StandbyCommand::Update { step, copied }, cx);
+            }
             Action::Prefetch(image) => self.rounds.end_fetch(now, image, result.clone().err()),
             Action::Round(_) => {
                 self.rounds.end(now, &self.record, result.clone());

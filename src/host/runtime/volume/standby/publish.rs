@@ -32,8 +32,8 @@ impl Runtime {
         if request.action == NodeAction::CheckCopy
             && replica.state.summary.source_clock < request.last_change
         {
-            let reason = "the copy is older than its last round, as after a disk image was restored: \
-                          promote again to see its real age";
+            let reason = "the copy was older than its last round, as after a disk image was restored: \
+                          see its age in 'skep volume standby ls'";
             return Err(PassError::Failed(reason.to_owned()));
         }
         super::check_writable(&replica.directory)?;
