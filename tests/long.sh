@@ -21,11 +21,17 @@ trap 'print_summary "${requested[@]}"; give_back' EXIT
 # Runs SEEDS seeds of each of the twelve scenarios, from SEED_START. The default takes 50 CPU minutes.
 stage_sim() { SEEDS=${SEEDS:-1000} cargo test --profile sim --quiet --test sim; }
 
+# Runs `cargo test`, after installing the programs that the tests run.
+cargo_test() {
+  need_test_tools
+  cargo test "$@"
+}
+
 # The unit tests, with a new seed and more cases for the property tests.
 stage_properties() {
   export PROPTEST_RNG_SEED=${SEED:-$((RANDOM * 32768 + RANDOM))} PROPTEST_CASES=${CASES:-5000}
   echo "SEED=$PROPTEST_RNG_SEED"
-  cargo test --config .config/gate.toml --quiet --lib
+  cargo_test --config .config/gate.toml --quiet --lib
 }
 
 # Coverage-guided fuzzing of skep's own parsers, FUZZ_SECONDS (default 60) for each.
@@ -39,7 +45,7 @@ stage_kills() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo test --quiet --test it -- --nocapture crash_recovery:: images::crash::
+    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo_test --quiet --test it -- --nocapture crash_recovery:: images::crash::
   done
 }
 
@@ -49,19 +55,19 @@ stage_faults() {
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
     SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) FAULT_ROUNDS=${FAULT_ROUNDS:-40} STOP_SECONDS=30 STORM=20 \
-      cargo test --quiet --test it -- --nocapture cluster::faults:: cluster::transient_faults::
+      cargo_test --quiet --test it -- --nocapture cluster::faults:: cluster::transient_faults::
   done
 }
 
 # The integration tests, one at a time and with their time budgets enforced. Needs an idle machine.
-stage_timing() { TIME_BUDGETS=1 cargo --config .config/gate.toml test --test it -- --test-threads 1; }
+stage_timing() { TIME_BUDGETS=1 cargo_test --config .config/gate.toml --test it -- --test-threads 1; }
 
 # Checks ROUNDS times that ports and names on three nodes converge within two seconds of a change.
 stage_mesh() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    TIME_BUDGETS=1 cargo test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::discovery::
+    TIME_BUDGETS=1 cargo_test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::discovery::
   done
 }
 
@@ -142,7 +148,7 @@ stage_bench() {
   fi
   SKEP=${SKEP:-$(static_binary . current)}
   export SKEP BASELINE
-  TIME_BUDGETS=1 cargo test --quiet --release --test it -- --nocapture after_a_reboot || failed+=(after_a_reboot)
+  TIME_BUDGETS=1 cargo_test --quiet --release --test it -- --nocapture after_a_reboot || failed+=(after_a_reboot)
   for name in create deploy restart_loop footprint observe proxy mesh services chapter election proposals schedule \
     swarm scale floating_ip update probe transfer standby pull; do
     "tests/bench/$name.sh" || failed+=("$name")

@@ -140,17 +140,9 @@ for name; do
 done
 
 need_root tests/run.sh
-need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
-  setcap:libcap2-bin /usr/bin/sqlite3:sqlite3 \
-  avahi-daemon:avahi-daemon \
-  strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
-  docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
-  dnsmasq:dnsmasq-base openvpn:openvpn \
-  dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
-  iptables-legacy:iptables pyflakes3:pyflakes3 mypy:mypy bsdtar:libarchive-tools zstd:zstd
-[ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata
+need_test_tools
+need_packages shellcheck:shellcheck pyflakes3:pyflakes3 mypy:mypy
 need_rust
-need_docker_client
 need_node_modules
 
 mapfile -t serial < <(grep '^[a-z]' tests/it/serial.txt)

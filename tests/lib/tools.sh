@@ -5,6 +5,7 @@
 #   need_rust                         a Rust toolchain of the version that Cargo.toml asks for
 #   need_docker_client                Debian's docker client, unpacked below target/, never installed
 #   need_docker_proxy                 the same for docker-proxy
+#   need_test_tools                   the programs that the unit and integration tests run
 #   need_node_modules                 the npm packages of tests/dashboard/package-lock.json, below target/
 #   need_actionlint                   actionlint, below target/; ends the stage as not run if it is unavailable
 #   give_back                         what was built belongs to who called sudo: their own builds go on there
@@ -129,6 +130,18 @@ need_docker_proxy() {
   unpack_docker docker.io
   DOCKER_PROXY=$(find "$folder" -name docker-proxy -type f | head -n 1)
   [ -n "$DOCKER_PROXY" ] || die "docker.io holds no docker-proxy"
+}
+
+need_test_tools() {
+  need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
+    setcap:libcap2-bin /usr/bin/sqlite3:sqlite3 avahi-daemon:avahi-daemon \
+    strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
+    docker-registry:docker-registry openssl:openssl nginx:nginx-light \
+    dnsmasq:dnsmasq-base openvpn:openvpn \
+    dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
+    iptables-legacy:iptables bsdtar:libarchive-tools zstd:zstd
+  [ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata
+  need_docker_client
 }
 
 # Sets NODE_MODULES. Installs again when the lock file has changed.
