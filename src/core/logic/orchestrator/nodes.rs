@@ -361,10 +361,10 @@ pub(super) fn start_blocker(
             // The successor needs the same node, where this task may still be writing.
             return StartBlocker::Stopping { exclusive: true };
         }
-        // A desired but unreachable task is replaced only once it is certainly dead.
-        let state_unknown = task.node.is_some_and(|node| tx.node_state(node) == NodeState::Unknown);
-        let unreachable = lost || (state_unknown && !tx.is_outdated(task));
-        if !live || (task.should_run() && !(exclusive && unreachable)) {
+        // A desired exclusive task is replaced only once it is certainly dead. That includes a task
+        // on a `Ready` node, whose replacement is not withdrawn while its own node is `Unknown`.
+        let keeps_slot = exclusive && (lost || !tx.is_outdated(task));
+        if !live || (task.should_run() && !keeps_slot) {
             continue;
         }
         if !lost {
