@@ -304,8 +304,8 @@ impl ReferenceState {
     }
 
     /// A slot has one unfinished, up-to-date task with desired state running. Two are allowed only
-    /// if one was on an unreachable node when that was decided, during a start-first update, or
-    /// during a rebalancing move.
+    /// if one was on an unreachable node when that was decided, during a start-first update or
+    /// a rebalancing move, or by [`keeps_both_writers`].
     fn invariant_one_desired_per_slot(&self, task: &Task, unstable: &dyn Fn(NodeId) -> bool) {
         if !is_desired(task) {
             return;
@@ -315,7 +315,7 @@ impl ReferenceState {
             .iter()
             .flatten()
             .any(|config| config.order == UpdateOrder::StartFirst);
-        if starts_first || self.is_any_spec_start_first(service) {
+        if starts_first || self.is_any_spec_start_first(service) || keeps_both_writers(service) {
             return;
         }
         let same = |other: &&Arc<Task>| {
@@ -423,4 +423,10 @@ pub(crate) fn slot_key(service: &Service, task: &Task) -> (ServiceId, u64, Optio
         Mode::Replicated { .. } | Mode::ReplicatedJob { .. } => (service.id, task.slot, None),
         Mode::Global | Mode::GlobalJob => (service.id, 0, task.node),
     }
+}
+
+/// A stale store that cannot order two copies of a volume keeps both tasks, and reports it.
+/// `data_history` checks that it stops the older one otherwise.
+pub(super) fn keeps_both_writers(service: &Service) -> bool {
+    hold_reason(service).is_some_and(|it| it.contains("is in use on both"))
 }

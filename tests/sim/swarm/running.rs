@@ -8,7 +8,7 @@ use skep::logic::restore::hold_reason;
 use skep::model::service::{OnDisconnect, UpdateOrder};
 use skep::model::task::{Address, Task, TaskState};
 
-use super::reference::slot_key;
+use super::reference::{keeps_both_writers, slot_key};
 use super::volumes::volume_of;
 use super::{STABLE_AFTER, World};
 
@@ -96,14 +96,10 @@ impl World {
                 .chain([service.previous_spec.as_ref().and_then(|spec| spec.update)])
                 .flatten()
                 .any(|config| config.order == UpdateOrder::StartFirst);
-            // A stale store that cannot order the two copies keeps both tasks, and reports it.
-            // `data_history` checks that it stops the older one otherwise.
-            let keeps_both =
-                hold_reason(service).is_some_and(|it| it.contains("is in use on both"));
             // A held service may have got the replicas of an earlier service with its name.
             let has_other_mode =
                 hold_reason(service).is_some() && service.spec.mode.is_global() && task.slot > 0;
-            if starts_first || keeps_both || has_other_mode {
+            if starts_first || keeps_both_writers(service) || has_other_mode {
                 continue;
             }
             let (service, slot, node) = slot_key(service, task);
