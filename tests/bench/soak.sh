@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Whether a node grows with what it has done: each second a service with one container comes and an older
-# one goes; what daemon, kernel and disk hold at half time and at the end is held against what they held after the
-# first minute.
+# Checks a node for leaks. Each second the script creates a service with one container and removes an older one.
+# It compares the use of anonymous memory, kernel objects and disk at half time and at the end with the use after
+# a warm-up, which fills the manager's result cache and the event log.
 #   usage: sudo tests/bench/soak.sh [MINUTES]   (default 20; SKEP=path skips the release build)
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
@@ -15,9 +15,10 @@ skep=${SKEP:-$(release_binary)}
 
 # How many services there are at a time.
 KEPT=5
-# What may come and go: memory that the allocator keeps, what the log keeps behind a snapshot, and the answers to the
-# last changes, of which a manager keeps so many and no more (`REQUESTS_KEPT_MAX`: after some 1,700 containers).
+# The tolerance for memory that the allocator retains, and for log entries behind a snapshot.
 MEMORY_KIB_MAX=1024 DISK_KIB_MAX=1024
+# Enough to fill `RESULT_CACHE_MAX` in logic/store and `EVENTS_MAX` in daemon/event_log.rs.
+WARM_UP_REQUESTS=4096 WARM_UP_CONTAINERS=200
 
 node_start "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
@@ -67,7 +68,7 @@ held() {
   done
   pids="$node_pid $(pgrep -f "^[^ ]* proxy .*$node_dir")"
   echo "log_kib $(log_kib)"
-  echo "memory_kib $(for pid in $pids; do awk '/^Pss:/ { print $2 }' "/proc/$pid/smaps_rollup"; done | awk '{ n += $1 } END { print n }')"
+  echo "memory_kib $(for pid in $pids; do awk '/^Pss_Anon:/ { print $2 }' "/proc/$pid/smaps_rollup"; done | awk '{ n += $1 } END { print n }')"
   echo "disk_kib $(du -sk "$node_dir/data" | cut -f1)"
   echo "descriptors $(for pid in $pids; do ls "/proc/$pid/fd"; done | wc -l)"
   echo "threads_of_proxy $(awk '/^Threads:/ { print $2 }' "/proc/${pids##* }/status")"
@@ -78,7 +79,19 @@ held() {
   echo "processes $(pgrep -fc "$node_dir")"
 }
 
-until [ $SECONDS -ge 60 ] && [ $round -ge 30 ]; do second; done
+warm_up() {
+  local request
+  "$skep" service create -q -d --no-resolve-image --name filler --replicas 0 busybox:bench >/dev/null
+  for request in $(seq $WARM_UP_REQUESTS); do
+    "$skep" service update -q -d --label-add "request=$request" filler >/dev/null
+  done
+  "$skep" service rm filler >/dev/null
+  while [ $round -lt $WARM_UP_CONTAINERS ]; do second; done
+}
+
+while [ $round -lt $KEPT ]; do second; done
+held | sed -n 's/^memory_kib /memory_kib before the warm-up: /p'
+warm_up
 held >"$node_dir/before"
 count=0
 for part in half after; do
