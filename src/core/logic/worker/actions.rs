@@ -44,6 +44,8 @@ impl Worker {
                     if state.desired() == Desired::Running
                         && stopping_writers.blocks(&state.task) => {}
                 Step::Act(ActionKind::Prepare | ActionKind::Start)
+                    if self.claims.blocks(&state.task) => {}
+                Step::Act(ActionKind::Prepare | ActionKind::Start)
                     if owners.hold_member(state, now) => {}
                 Step::Act(ActionKind::Start) if owners.block_start(&state.task) => {}
                 Step::Act(ActionKind::Prepare) if self.files.is_missing_files_for(&state.task) => {

@@ -1,12 +1,17 @@
 //! Passes the leader's claims to the host, which persists them.
 //!
-//! **Invariant:** the host keeps a claim while the record of a stopped task may still say that it
-//! should run. After a restart without a leader, only the claim keeps that task from the data.
+//! **Invariant:** the host keeps a claim while the record of a stopped task that uses the data may
+//! still say that it should run. After a restart without a leader, only the claim keeps that task
+//! from the data. Other tasks that use the data wait, because the claim no longer applies to them.
 
 use super::io::Output;
 use super::task_machine::TaskMachine;
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
+use crate::logic::volumes::named_mounts;
+use crate::model::local_data::{overlaps, parse_volume_name};
+use crate::model::service::Mount;
+use crate::model::task::Task;
 use crate::model::volume_copy::{Claims, MESSAGE_AWAITS_DATA};
 
 #[derive(Debug)]
@@ -33,22 +38,26 @@ impl HostClaims {
         out: &mut Vec<Output>,
     ) {
         let mut dropped = std::mem::replace(&mut self.sent, claims);
-        let may_restart = has_stale_writer(tasks);
-        dropped.retain(|name, _| may_restart && !self.sent.contains_key(name));
+        dropped.retain(|name, _| !self.sent.contains_key(name) && has_stale_writer(tasks, name));
         self.retained = dropped.keys().cloned().collect();
         self.sent.extend(dropped);
         self.send(tasks, out);
     }
 
-    /// Drops the retained claims once the records are current.
+    /// Whether the task has to wait until a retained claim is dropped.
+    pub(super) fn blocks(&self, task: &Task) -> bool {
+        self.retained.iter().any(|name| mounts(task, name) || keeps_image_path_in(task, name))
+    }
+
+    /// Drops each retained claim once the records of its writers are current.
     pub(super) fn release(
         &mut self,
         tasks: &mut BTreeMap<TaskId, TaskMachine>,
         out: &mut Vec<Output>,
     ) {
-        if !self.retained.is_empty() && !has_stale_writer(tasks) {
-            let retained = std::mem::take(&mut self.retained);
-            self.sent.retain(|name, _| !retained.contains(name));
+        let due = Vec::from_iter(self.retained.extract_if(.., |it| !has_stale_writer(tasks, it)));
+        if !due.is_empty() {
+            self.sent.retain(|name, _| !due.contains(name));
             self.send(tasks, out);
         }
     }
@@ -61,6 +70,21 @@ impl HostClaims {
     }
 }
 
-fn has_stale_writer(tasks: &BTreeMap<TaskId, TaskMachine>) -> bool {
-    tasks.values().any(|state| state.has_stale_record() && state.is_writer())
+fn has_stale_writer(tasks: &BTreeMap<TaskId, TaskMachine>, name: &str) -> bool {
+    let mut stale = tasks.values().filter(|state| state.has_stale_record());
+    stale
+        .any(|it| (it.is_writer() && mounts(&it.task, name)) || keeps_image_path_in(&it.task, name))
+}
+
+/// Whether the task mounts this volume, or files of this bind source.
+fn mounts(task: &Task, name: &str) -> bool {
+    let mut paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
+    named_mounts(&task.spec).any(|mount| mount.name_for(task) == name)
+        || paths.any(|path| overlaps(&path, name))
+}
+
+/// The first task of a slot has no mount for a `VOLUME` of its image: the host adds it.
+fn keeps_image_path_in(task: &Task, name: &str) -> bool {
+    task.keeps_image_volumes()
+        && parse_volume_name(name, task.service_name.as_str()).is_some_and(|it| it.1 == task.slot)
 }

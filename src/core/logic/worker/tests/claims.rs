@@ -11,6 +11,8 @@ use crate::logic::worker::io::{
     Action, Exit, Input, Outcome, Output, RecoveredContainer, RecoveredTask,
 };
 use crate::logic::worker::next_step::STOP_GRACE;
+use crate::model::local_data::LABEL_KEEPS_IMAGE_VOLUMES;
+use crate::model::service::{Mount, MountKind};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume_copy::{ClaimedCopy, Claims};
 
@@ -67,6 +69,75 @@ fn a_claim_outlives_the_record_from_which_its_writer_would_restart() {
         }
         assert_eq!(step(&mut worker, finished(Outcome::Cleaned)), [0]);
     }
+}
+
+/// A worker that prepares its only task, and whose host has one claim.
+fn preparing(task: &Task, claim: &str) -> Worker {
+    let mut worker = Worker::new(config(Vec::new(), fence(0)), NOW);
+    let claims = Claims::from([(claim.to_owned(), ClaimedCopy::default())]);
+    assert_eq!(step(&mut worker, assignments(task, claims)), [1]);
+    worker
+}
+
+#[test]
+fn a_stale_record_retains_only_the_claims_on_its_own_data() {
+    let bind = |source: &str| {
+        let (source, propagation) = (source.to_owned(), <_>::default());
+        let kind = MountKind::Bind { source, propagation, non_recursive: false };
+        Some(Mount::new("/data".to_owned(), false, kind))
+    };
+    let volume = |name| Some(fixture::volume(name, &[]));
+    for (mount, claim, retained) in [
+        (volume("data"), "data", 1),
+        (volume("data"), "other", 0),
+        (volume("data-{{.Task.Slot}}"), "data-1", 1),
+        (volume("data-{{.Task.Slot}}"), "data-2", 0),
+        (bind("/srv/db/"), "/srv/db", 1),
+        (bind("/srv/db/wal"), "/srv/db", 1),
+        (bind("/srv/db2"), "/srv/db", 0),
+        (None, "web_var-lib_1", 1),
+        (None, "web_var-lib_2", 0),
+    ] {
+        let mut task = fixture::task(1, 1);
+        task.status.state = TaskState::Assigned;
+        task.service_labels.insert(LABEL_KEEPS_IMAGE_VOLUMES.to_owned(), "true".to_owned());
+        task.spec.container.mounts.extend(mount);
+        let mut worker = preparing(&task, claim);
+        step(&mut worker, prepared(&task));
+        task.desired = TaskState::Shutdown;
+        let sent = step(&mut worker, assignments(&task, Claims::new()));
+        assert_eq!(sent, [retained], "{claim} with {:?}", task.spec.container.mounts);
+    }
+}
+
+fn prepared(task: &Task) -> Input {
+    Input::ActionFinished { task: task.id, outcome: Outcome::Prepared { check: None } }
+}
+
+/// After a move, the host would refuse the second task because the claimed copy is gone.
+#[test]
+fn another_service_is_not_prepared_against_a_retained_claim() {
+    let [mut old, new] = [1, 2].map(|id| {
+        let mut task = fixture::task(id, id);
+        task.status.state = TaskState::Assigned;
+        task.spec.container.mounts.push(fixture::volume("data", &[]));
+        task
+    });
+    let mut worker = preparing(&old, "data");
+    step(&mut worker, prepared(&old));
+    old.desired = TaskState::Shutdown;
+    let Input::Assignments(mut both) = assignments(&old, Claims::new()) else { unreachable!() };
+    both.tasks.push(Arc::new(new.clone()));
+    let mut prepares_new = |input| {
+        let mut out = Vec::new();
+        worker.step(NOW, input, &mut out);
+        out.iter().any(|it| matches!(it, Output::RunAction { task, .. } if *task == new.id))
+    };
+    let finished = |outcome| Input::ActionFinished { task: old.id, outcome };
+    assert!(!prepares_new(Input::Assignments(both)));
+    let failure = Outcome::Failed { err: "exec".to_owned(), temporary: false, starting: true };
+    assert!(!prepares_new(finished(failure)));
+    assert!(prepares_new(finished(Outcome::Removed)));
 }
 
 /// The action that the input causes, with the desired and current state in its record.
