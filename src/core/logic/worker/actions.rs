@@ -9,7 +9,7 @@ use super::io::{Action, Config, Outcome, Output, PersistedTask, Prepare};
 use super::next_step::{Step, next_step};
 use super::owners::Owners;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
-use super::writers::StoppingWriters;
+use super::writers::{StoppingWriters, report_wait};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Time};
@@ -41,10 +41,12 @@ impl Worker {
                 }
                 // Preparing writes the task's record, from which it would start after a power cut.
                 Step::Act(ActionKind::Prepare | ActionKind::Start)
-                    if state.desired() == Desired::Running
-                        && stopping_writers.blocks(&state.task) => {}
-                Step::Act(ActionKind::Prepare | ActionKind::Start)
-                    if self.claims.blocks(&state.task) => {}
+                    if (state.desired() == Desired::Running
+                        && stopping_writers.blocks(&state.task))
+                        || self.claims.blocks(&state.task) =>
+                {
+                    report_wait(state, now)
+                }
                 Step::Act(ActionKind::Prepare | ActionKind::Start)
                     if owners.hold_member(state, now) => {}
                 Step::Act(ActionKind::Start) if owners.block_start(&state.task) => {}

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
+use crate::base::time::Now;
 use crate::logic::volumes::named_mounts;
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::{DataLabels, overlaps};
@@ -42,6 +43,12 @@ impl StoppingWriters {
             precedes && (writes_same_volume(task, old) || writes_same_bind(task, old))
         })
     }
+}
+
+/// Shows in the task's status why it does not start.
+pub(super) fn report_wait(state: &mut TaskMachine, now: Now) {
+    let err = "an earlier task that uses the same data is still stopping".to_owned();
+    state.set_err(state.status.state, now.wall, "waiting for an earlier task", err);
 }
 
 fn writes_same_volume(new: &Task, old: &Task) -> bool {
