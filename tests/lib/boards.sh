@@ -21,7 +21,7 @@ are_gone() { ! ps -o stat= -p "$*" | grep -qv Z; }
 power_off() {
   local dir=$swarm_dir/$1 pids
   mapfile -t pids < <(
-    pgrep -f "skep (daemon|proxy|shim) .*$dir/"
+    pgrep -f "^[^ ]* (daemon|proxy|shim) .*$dir/"
     runc --root "$dir/exec/runc" list --format json | jq '.[]?.pid | select(. > 0)'
   )
   ip -n "${swarm_ns}b" link del "p$1"

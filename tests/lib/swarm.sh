@@ -96,7 +96,7 @@ machine_pids() {
   local dir pid
   for dir in /proc/[0-9]*; do
     pid=${dir#/proc/}
-    if tr '\0' ' ' 2>/dev/null <"$dir/cmdline" | grep -q "^[^ ]*skep \(daemon\|proxy\|shim\) .*$swarm_dir/$1/"; then
+    if tr '\0' ' ' 2>/dev/null <"$dir/cmdline" | grep -q "^[^ ]* \(daemon\|proxy\|shim\) .*$swarm_dir/$1/"; then
       echo "$pid"
       descendants "$pid"
     fi
