@@ -77,3 +77,23 @@ fn task_survives_short_restart_and_stops_on_lease_expiry_before_replacement() {
     cluster.nodes[1].start_daemon();
     cluster.wait_state(0, 1, "ready");
 }
+
+#[test]
+fn the_task_of_a_removed_node_is_dead_before_its_replacement_starts() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let (node, manager, worker) = (&cluster.nodes[0], cluster.id(0), cluster.id(1));
+    node.ok(&["node", "update", "--availability", "drain", &manager]);
+    // The process ignores this stop signal, so only the lease ends it.
+    let create = "service create -d --name one --on-disconnect stop --stop-signal SIGWINCH \
+                  --stop-grace-period 10m skep/hello";
+    node.ok(&Vec::from_iter(create.split(' ')));
+    let process = task_process(node);
+    node.ok(&["node", "update", "--availability", "active", &manager]);
+    node.ok(&["node", "rm", "--force", &worker]);
+    node.wait("the replacement runs", || {
+        let replaced = task_nodes(node, "one").contains(&manager);
+        assert!(!replaced || !process.exists(), "both tasks run at once");
+        replaced.then_some(())
+    });
+    node.ok(&["service", "rm", "one"]);
+}

@@ -99,7 +99,8 @@ impl World {
             // A held service may have got the replicas of an earlier service with its name.
             let has_other_mode =
                 hold_reason(service).is_some() && service.spec.mode.is_global() && task.slot > 0;
-            if starts_first || keeps_both_writers(service) || has_other_mode {
+            let may_overlap = starts_first && task.spec.on_disconnect != OnDisconnect::Stop;
+            if may_overlap || keeps_both_writers(service) || has_other_mode {
                 continue;
             }
             let (service, slot, node) = slot_key(service, task);

@@ -54,7 +54,7 @@ use crate::model::task::TaskState;
 pub struct ServiceState {
     /// When each task with desired state `Ready` may be promoted to `Running`.
     start_times: BTreeMap<TaskId, Time>,
-    /// For `on_disconnect=stop` tasks: when their node was first seen down.
+    /// For `on_disconnect=stop` tasks: when their node was first seen down or removed.
     down_since: BTreeMap<TaskId, Time>,
     /// Tasks on down nodes that already got a replacement.
     replaced: BTreeSet<TaskId>,
@@ -108,8 +108,7 @@ pub fn reconcile(
     tx.set_service(service.clone());
     service_state.start_times.retain(|id, _| tx.task(*id).is_some());
     if service.spec.stopped {
-        service_state.reset();
-        stop_all(tx);
+        stop_all(tx, service_state, wake);
     } else {
         reconcile_slots(tx, service_state, wake);
     }
@@ -135,14 +134,16 @@ pub fn reconcile(
 }
 
 /// Shuts down the tasks of a stopped service. They stay in their slots, with their logs.
-fn stop_all(tx: &mut Transaction<'_>) {
+fn stop_all(tx: &mut Transaction<'_>, service_state: &mut ServiceState, wake: &mut WakeTime) {
+    let down_since = std::mem::take(&mut service_state.down_since);
+    *service_state = ServiceState { down_since, ..ServiceState::default() };
     for id in tx.tasks_of(tx.service().id) {
         tx.set_desired(id, TaskState::Shutdown);
     }
     if !update::is_paused(tx.service()) {
         tx.service_mut().update_status = None;
     }
-    nodes::evict(tx);
+    nodes::evict(tx, service_state, wake);
     volumes::reconcile_claims(tx);
 }
 
@@ -153,7 +154,7 @@ fn reconcile_slots(
     wake: &mut WakeTime,
 ) {
     jobs::stop_previous_runs(tx);
-    nodes::evict(tx);
+    nodes::evict(tx, service_state, wake);
     nodes::cancel_failed_moves(tx, service_state);
     nodes::reconcile_lost(tx, service_state);
     restart::replace_exited(tx, service_state, wake);

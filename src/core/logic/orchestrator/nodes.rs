@@ -2,7 +2,8 @@
 //!
 //! * **Drained or unsuitable:** the task is shut down, and its successor waits for that unless the
 //!   two may overlap. A drain leaves a task to the move of its volume, if there is one.
-//! * **Removed:** the task is orphaned and replaced immediately.
+//! * **Removed:** the task is orphaned and replaced immediately. With `on_disconnect=stop`, that
+//!   happens only after the worker's lease, because the node may still be running it.
 //! * **Paused or Unknown:** nothing changes; the containers still run.
 //!
 //! **Down:** the task is replaced immediately, but stays desired while it may be running and its
@@ -23,8 +24,8 @@
 
 use std::sync::Arc;
 
-use super::ServiceState;
 use super::transaction::{SlotKey, Transaction, satisfies_constraints};
+use super::{ServiceState, WakeTime};
 use super::{handover, moves, restart, update, volumes};
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, ServiceId, TaskId};
@@ -79,11 +80,17 @@ struct ActiveTask {
 }
 
 /// Evicts tasks from nodes that may no longer run them.
-pub(super) fn evict(tx: &mut Transaction<'_>) {
+pub(super) fn evict(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+) {
     let slots = tx.slots();
+    let is_out_of_contact = |task: &Task| tx.is_lost(task) || is_node_removed(tx, task);
+    service_state.down_since.retain(|id, _| tx.task(*id).is_some_and(is_out_of_contact));
     for id in slots.removing.values().flatten() {
         if tx.task(*id).is_some_and(|task| is_node_removed(tx, task)) {
-            tx.orphan(*id);
+            orphan_after_lease(tx, service_state, wake, *id);
         }
     }
     for (key, ids) in &slots.occupied {
@@ -93,7 +100,7 @@ pub(super) fn evict(tx: &mut Transaction<'_>) {
             let Some(task) = tx.task(*id) else { continue };
             match check_eviction(tx, task) {
                 Eviction::Keep => {}
-                Eviction::NodeRemoved => tx.orphan(*id),
+                Eviction::NodeRemoved => orphan_after_lease(tx, service_state, wake, *id),
                 Eviction::Drained => {
                     tx.set_desired(*id, TaskState::Shutdown);
                     successor_delay = Some(Span::ZERO);
@@ -114,6 +121,25 @@ pub(super) fn evict(tx: &mut Transaction<'_>) {
             create_successor(tx, *key, ids, delay);
         }
     }
+}
+
+/// Orphans a task of a removed node, once it no longer keeps a replacement from starting.
+fn orphan_after_lease(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+    id: TaskId,
+) {
+    // No other node takes the slot of a global task.
+    let is_awaited = !tx.service().spec.mode.is_global() && tx.task(id).is_some_and(may_hold_lease);
+    match is_awaited.then(|| lease_expiry(tx, service_state, id)).flatten() {
+        Some(end) if tx.now.mono < end => wake.at(end),
+        Some(_) | None => tx.orphan(id),
+    }
+}
+
+fn may_hold_lease(task: &Task) -> bool {
+    task.stops_on_disconnect() && !task.status.state.is_terminal()
 }
 
 pub(super) fn is_node_removed(tx: &Transaction<'_>, task: &Task) -> bool {
@@ -202,7 +228,6 @@ pub(super) fn create_successor(
 /// Replaces tasks on down nodes, and reduces each slot to one task when the nodes return.
 pub(super) fn reconcile_lost(tx: &mut Transaction<'_>, service_state: &mut ServiceState) {
     let slots = tx.slots();
-    service_state.down_since.retain(|id, _| tx.task(*id).is_some_and(|task| tx.is_lost(task)));
     service_state.replaced.retain(|id| tx.task(*id).is_some_and(|task| tx.is_lost(task)));
     for (key, ids) in &slots.occupied {
         if let [id] = ids.as_slice()
@@ -447,12 +472,17 @@ pub(super) fn cancel_failed_moves(tx: &mut Transaction<'_>, service_state: &mut 
 
 /// Orphans the tasks of a removed or long-down node and releases their addresses. Global tasks that
 /// only wait for the node hold nothing there. A task whose data is on a node that may still return
-/// is kept, because nothing can replace it.
+/// is kept, because nothing can replace it. A removed node's leased tasks are left to [`evict`].
 pub(crate) fn orphan_all(tx: &mut Transaction<'_>, node: NodeId) {
     let placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned;
     let member = tx.store.node(node).is_some();
-    let retained =
-        |task: &Task| member && task.is_active() && volumes::is_on_claimed_node(tx, task);
+    let retained = |task: &Task| {
+        if member {
+            task.is_active() && volumes::is_on_claimed_node(tx, task)
+        } else {
+            may_hold_lease(task)
+        }
+    };
     let on_node = tx.store.tasks_of_node(node).filter(placed).filter(|task| !retained(task));
     let ids: Vec<TaskId> = on_node.map(|task| task.id).collect();
     for id in ids {

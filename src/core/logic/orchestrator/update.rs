@@ -16,7 +16,8 @@ use crate::base::time::{Span, Time};
 use crate::logic::allocator;
 use crate::logic::volumes::exclusive_volume;
 use crate::model::service::{
-    FailureAction, Mode, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
+    FailureAction, Mode, OnDisconnect, Service, UpdateConfig, UpdateOrder, UpdateState,
+    UpdateStatus,
 };
 use crate::model::task::{Task, TaskState};
 
@@ -154,11 +155,12 @@ pub(super) fn park_unplaced(
     update.admit_parked(tx, current_config(tx), wake);
 }
 
-/// Whether a new task may run beside the one that it replaces. It must not if both would write to
-/// a volume that allows one writer.
+/// Whether a new task may run beside the one that it replaces. It must not if it is exclusive, or
+/// if both would write to a volume that allows one writer.
 pub(super) fn starts_first(tx: &Transaction<'_>) -> bool {
     let spec = &tx.service().spec;
     current_config(tx).order == UpdateOrder::StartFirst
+        && spec.task.on_disconnect != OnDisconnect::Stop
         && exclusive_volume(&spec.task, spec.mode).is_none()
         && !spec.task.excludes_overlap()
         && !super::volumes::has_image_volumes(tx)

@@ -136,7 +136,10 @@ fn start_first_warns_only_if_it_has_no_effect() {
     assert!(warns(ServiceSpec { rollback: config, ..db() }));
     assert!(!warns(ServiceSpec { update: config, mode: Mode::Replicated { replicas: 2 }, ..db() }));
     let shareable = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
-    assert!(!warns(ServiceSpec { update: config, ..shareable }));
+    let mut overlapping = ServiceSpec { update: config, ..shareable };
+    assert!(!warns(overlapping.clone()));
+    overlapping.task.on_disconnect = crate::model::service::OnDisconnect::Stop;
+    assert!(warns(overlapping));
 }
 
 #[test]

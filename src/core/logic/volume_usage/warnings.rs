@@ -11,17 +11,27 @@ use crate::model::host_path::may_hold_data;
 use crate::model::local_data::DataLabels;
 use crate::model::node::Node;
 use crate::model::protocol::delivery::clean_path;
-use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, UpdateOrder};
+use crate::model::service::{
+    Mode, Mount, MountKind, OnDisconnect, Service, ServiceSpec, UpdateOrder,
+};
 use crate::model::task::Task;
 use crate::model::volume::{Claim, describe};
 
-/// The warning for a spec whose start-first order has no effect because of a volume.
+/// The warning for a spec whose start-first order has no effect, because its tasks are exclusive
+/// or have a volume.
 #[must_use]
 pub fn start_first_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
     let starts_first =
         spec.update.iter().chain(&spec.rollback).any(|it| it.order == UpdateOrder::StartFirst);
     if !starts_first || spec.mode == (Mode::Replicated { replicas: 0 }) {
         return None;
+    }
+    if spec.task.on_disconnect == OnDisconnect::Stop {
+        return Some(format!(
+            "service {} uses stop-first instead of start-first, because on-disconnect is stop, so \
+             two of its tasks must not run at once. If that is safe, set on-disconnect to keep.",
+            spec.name
+        ));
     }
     let Some(volume) = exclusive_volume(&spec.task, spec.mode) else {
         let (service, path) = (&spec.name, kept_image_path(view, spec)?);
