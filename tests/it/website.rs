@@ -71,7 +71,12 @@ fn nginx_service_runs_scales_updates_and_is_removed() {
     let ps = node.ok(&["service", "ps", "website"]);
     assert_eq!(ps.lines().filter(|line| line.contains("\\_ website.")).count(), 3, "{ps}");
     // The image's stop signal, SIGQUIT, makes nginx exit cleanly. SIGKILL would give 137.
-    assert!(!ps.contains("137"), "{ps}");
+    let tasks = node.api("/tasks");
+    let exit_codes: Vec<_> = (tasks.as_array().unwrap().iter())
+        .filter(|task| task["Status"]["State"] == "shutdown")
+        .map(|task| &task["Status"]["ContainerStatus"]["ExitCode"])
+        .collect();
+    assert_eq!(exit_codes, [0, 0, 0], "{ps}");
 
     assert_eq!(node.ok(&["service", "rm", "website"]), "website");
     node.wait("no task is left", || {
