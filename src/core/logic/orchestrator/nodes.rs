@@ -323,9 +323,18 @@ fn replace_lost(
         // It would need replacing on return anyway.
         tx.set_desired(it.id, TaskState::Shutdown);
     }
+    // A pinned task's replacement can wait through further updates. It must not start on the data
+    // with a spec that was superseded or rolled back meanwhile.
+    let is_superseded = |it: &&ActiveTask| {
+        !global && pinned.is_some() && it.outdated && it.state < TaskState::Assigned
+    };
+    for it in active.iter().filter(is_superseded) {
+        tx.set_desired(it.id, TaskState::Remove);
+    }
     let has_up_to_date = lost().any(|it| !it.outdated);
     let served = active
         .iter()
+        .filter(|it| !is_superseded(it))
         .any(|it| it.reachability != Reachability::Lost && !(it.outdated && has_up_to_date));
     // Once a replacement was created, the restart policy governs it. A pinned task's replacement
     // has never run, so it is exempt.

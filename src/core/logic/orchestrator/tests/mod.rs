@@ -580,5 +580,5 @@ macro_rules! scripts {
 
 scripts! {
     adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollback, rollout, scale, schedule, update_health,
-    update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared
+    update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared, volumes_update
 }
