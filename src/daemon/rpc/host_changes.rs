@@ -40,14 +40,13 @@ pub(super) async fn watch(shared: Arc<Shared>) {
     }
 }
 
-/// Reports changes of the named volumes in batches. A volume that a user has created or imported is
-/// reported immediately, because the user may create a service for it next.
+/// Reports changes of the named volumes in batches. An urgent change ends a batch immediately.
 pub(super) async fn watch_volumes(shared: Arc<Shared>) {
     let index = shared.runtime.volumes().index();
     loop {
         index.changed().await;
         shared.send_event(RpcEvent::HostChanged).await;
-        or(index.changed_by_user(), async { _ = Timer::after(DEBOUNCE).await }).await;
+        or(index.changed_urgently(), async { _ = Timer::after(DEBOUNCE).await }).await;
     }
 }
 

@@ -246,10 +246,6 @@ fn a_stack_keeps_the_path_that_its_image_declares() {
     run(manager, "stack rm app");
     run(manager, &deploy);
     wait_for_starts(&cluster, first, 3);
-    // A move that starts before the leader knows of the image's volume is aborted.
-    manager.wait("the claim", || {
-        run(manager, "volume ls --cluster -f claimed=true -q").contains(volume).then_some(())
-    });
     run(manager, &format!("volume move app_top {}", cluster.id(1 - first)));
     wait_for_starts(&cluster, 1 - first, 4);
     cluster.power_cycle(1 - first, |_| {});

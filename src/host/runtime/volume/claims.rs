@@ -269,7 +269,7 @@ impl Volumes {
             log::warn!("{}", err.full_text());
         }
         self.reindex(name);
-        self.index.notify_user_change();
+        self.index.notify_urgent();
     }
 
     /// Reads a volume's stamp, after storing the generation that its claim issues.

@@ -14,14 +14,14 @@ pub(crate) struct Index {
     volumes: Mutex<BTreeMap<String, NodeVolume>>,
     /// Holds one notification, which stands for all changes since the last one was received.
     changes: (Sender<()>, Receiver<()>),
-    /// The same, for the changes that a user has made.
-    user_changes: (Sender<()>, Receiver<()>),
+    /// The same, for the changes that must not wait for a batch.
+    urgent_changes: (Sender<()>, Receiver<()>),
 }
 
 impl Index {
     pub(super) fn new() -> Self {
-        let (changes, user_changes) = (async_channel::bounded(1), async_channel::bounded(1));
-        Self { volumes: Mutex::default(), changes, user_changes }
+        let (changes, urgent_changes) = (async_channel::bounded(1), async_channel::bounded(1));
+        Self { volumes: Mutex::default(), changes, urgent_changes }
     }
 
     /// The named volumes, sorted by name.
@@ -40,14 +40,15 @@ impl Index {
         debug_assert!(received.is_ok(), "the index owns the sender");
     }
 
-    /// Waits until a user has created or imported a volume. Supports one waiter.
-    pub(crate) async fn changed_by_user(&self) {
-        let received = self.user_changes.1.recv().await;
+    /// Waits for a change that the leader's next decision may depend on: a user has created or
+    /// imported a volume, or a volume now keeps an image's path. Supports one waiter.
+    pub(crate) async fn changed_urgently(&self) {
+        let received = self.urgent_changes.1.recv().await;
         debug_assert!(received.is_ok(), "the index owns the sender");
     }
 
-    pub(super) fn notify_user_change(&self) {
-        let sent = self.user_changes.0.force_send(());
+    pub(super) fn notify_urgent(&self) {
+        let sent = self.urgent_changes.0.force_send(());
         debug_assert!(sent.is_ok(), "the index owns the receiver");
     }
 
@@ -58,9 +59,13 @@ impl Index {
     }
 
     pub(super) fn insert(&self, volume: &NodeVolume) {
-        if self.volumes.lock().insert(volume.name.clone(), volume.clone()).as_ref() != Some(volume)
-        {
+        let old = self.volumes.lock().insert(volume.name.clone(), volume.clone());
+        if old.as_ref() != Some(volume) {
             self.notify();
+        }
+        // No spec names an image's volume, so a move leaves it behind until the leader knows it.
+        if old.unwrap_or_default().image_path != volume.image_path {
+            self.notify_urgent();
         }
     }
 
@@ -80,6 +85,7 @@ impl Index {
 mod tests {
     use smol::future::{block_on, poll_once};
 
+    use super::{Index, NodeVolume};
     use crate::base::id::TaskId;
     use crate::host::runtime::volume::Volumes;
     use crate::model::service::Labels;
@@ -110,5 +116,25 @@ mod tests {
         assert!(notified(&volumes));
         assert_eq!(names(&volumes), ["db"]);
         std::fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn only_a_new_image_path_is_urgent() {
+        let index = Index::new();
+        for (name, path, generation, is_urgent) in [
+            ("named", "", 0, false),
+            ("created", "/db", 0, true),
+            ("created", "/db", 1, false),
+            ("imported", "", 0, false),
+            ("imported", "/db", 0, true),
+        ] {
+            let mut volume =
+                NodeVolume { name: name.into(), image_path: path.into(), ..NodeVolume::default() };
+            volume.stamp.generation = generation;
+            index.insert(&volume);
+            assert!(block_on(poll_once(index.changed())).is_some(), "{volume:?}");
+            let notified = block_on(poll_once(index.changed_urgently())).is_some();
+            assert_eq!(notified, is_urgent, "{volume:?}");
+        }
     }
 }

@@ -296,7 +296,7 @@ impl Volumes {
         options: &Labels,
     ) -> Result<Volume, RuntimeError> {
         self.find_or_add(name, labels, options)?;
-        self.index.notify_user_change();
+        self.index.notify_urgent();
         let found = self.get(name);
         found.ok_or_else(|| RuntimeError::Volume(format!("get {name}: no such volume")))
     }
