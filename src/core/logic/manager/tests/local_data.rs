@@ -322,6 +322,23 @@ fn a_move_takes_the_volumes_of_services_that_share_only_a_tmpfs() {
 }
 
 #[test]
+fn a_move_finds_the_service_of_an_image_volume_before_its_task_has_started() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut spec = fixture::spec("s_db", "image", 1);
+    spec.task.container.mounts.push(fixture::volume("logs", &[]));
+    in_stack(&mut spec);
+    swarm.execute(Command::CreateService { spec: Box::new(spec.validate().unwrap()) }).unwrap();
+    swarm.0.advance(30);
+    let image = NodeVolume { image_path: "/www".to_owned(), ..copy("s_db_www_1", 2, 0) };
+    swarm.describe(1, vec![copy("logs", 1, 0), image], &[]);
+    assert_eq!(swarm.0.task("s_db.1").status.state, TaskState::Assigned);
+    swarm.start("s_db_www_1", 3).unwrap();
+    assert_eq!(swarm.current().volumes, ["s_db_www_1", "logs"]);
+    swarm.advance_to(Phase::Published);
+    swarm.assert_runs_on(&["s_db"], "pi3");
+}
+
+#[test]
 fn the_first_task_goes_to_an_imported_image_volume() {
     let mut swarm = Swarm::at_level(LEVEL, &[]);
     swarm.describe(2, vec![copy("s_db_x_data_1", 21, 0), copy("s_db_data_2", 22, 0)], &[]);

@@ -78,7 +78,10 @@ pub(super) fn find_group(
         // The move would give a copy that is not the claimed one a new generation.
         problem(tx, &name, from).map_or(Ok(()), Err)?;
         group.check_size()?;
-        let (store, image_path) = (tx.store, tx.volume(&name).image_path);
+        let (store, recorded) = (tx.store, tx.volume(&name).image_path);
+        // The record has the path only once a task has started.
+        let reported = tx.reported_volume(from, &name).filter(|_| recorded.is_empty());
+        let image_path = reported.map_or(recorded, |it| it.image_path.clone());
         for service in store.services() {
             for slot in candidate_slots(service, &name, &image_path) {
                 group.add_slot(tx, service, slot, &name)?;
