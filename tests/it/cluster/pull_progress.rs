@@ -68,7 +68,8 @@ fn task_lists_and_attached_commands_show_a_workers_pull() {
     terminal.wait_for("] downloading ");
 
     let file = manager.dir.join("stack.yml");
-    let deploy = "deploy: {placement: {constraints: [node.role==worker]}}";
+    let deploy =
+        "deploy: {placement: {constraints: [node.role==worker]}, update_config: {monitor: 1ms}}";
     let service = format!("{{image: '{IMAGE}', command: sleep 600, stop_signal: KILL, {deploy}}}");
     std::fs::write(&file, format!("services: {{web: {service}}}")).unwrap();
     let args = ["stack", "deploy", "--detach=false", "--resolve-image=never", "-c"];
@@ -103,7 +104,7 @@ fn task_lists_and_attached_commands_show_a_workers_pull() {
     let lines = output.lines().filter(|line| line.starts_with("image: downloading ")).count();
     assert!((1..=5).contains(&lines) && output.contains("converged"), "{output}");
     stack.wait_for("1/1 running");
-    stack.send_keys("\x03");
+    assert_eq!(stack.wait_exit_code(), 0);
     assert_eq!(manager.wait_running("piped", 1)[0]["Status"]["Message"], "started");
     assert_eq!(worker.api("/skep/pulls"), serde_json::json!({}));
 }
