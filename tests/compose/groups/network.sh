@@ -59,6 +59,14 @@ check ps_publishers '[8080,8081]' json '[.Publishers[].PublishedPort] | unique' 
 check scale_with_container_name 1 status compose up -d --scale web=2 web
 check port_in_use 1 status compose -f other.yaml up -d clash
 step compose stop web
-eventually stopped_port 'curl 7;curl 7;curl 7' from_each_host 8080
+# curl's status cannot tell a refused connection from one that is reset immediately.
+connection_errors() {
+  local n
+  for n in "${hosts[@]}"; do
+    on_switch python3 -c "import socket; socket.create_connection(('10.9.1.$n', 8080), 2).recv(1)" 2>&1 |
+      tail -n 1 | cut -d: -f1 || true
+  done | sort -u
+}
+eventually stopped_port ConnectionRefusedError connection_errors
 check port_of_stopped_service 0 status compose -f other.yaml up -d clash
 step compose -f other.yaml --profile clash down
