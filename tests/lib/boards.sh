@@ -16,19 +16,22 @@ on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 120 "$swarm_binary"
 
 are_gone() { ! ps -o stat= -p "$*" | grep -qv Z; }
 
+# Prints the processes of skep and runc on a node, and the first process of each container.
+node_processes() {
+  pgrep -f "^[^ ]* (daemon|proxy|shim|--root) .*$swarm_dir/$1/" || :
+  runc --root "$swarm_dir/$1/exec/runc" list --format json | jq '.[]?.pid | select(. > 0)'
+}
+
 # Ends everything on a node and discards its volatile state. The page cache survives; tests/vm.sh
 # covers the loss of unflushed writes.
 power_off() {
   local dir=$swarm_dir/$1 pids
-  mapfile -t pids < <(
-    pgrep -f "^[^ ]* (daemon|proxy|shim) .*$dir/"
-    runc --root "$dir/exec/runc" list --format json | jq '.[]?.pid | select(. > 0)'
-  )
   ip -n "${swarm_ns}b" link del "p$1"
-  if [ ${#pids[@]} != 0 ]; then
+  # The node can start a shim or a container between the listing and the kill.
+  while mapfile -t pids < <(node_processes "$1") && [ ${#pids[@]} != 0 ]; do
     machine_kill "$1" "${pids[@]}"
     wait_for "the processes of pi$1 to exit" are_gone "${pids[@]}"
-  fi
+  done
   awk -v dir="$dir/" 'index($2, dir) == 1 { print $2 }' /proc/mounts | tac | xargs -r umount --lazy
   rm -rf "$dir/exec"
   ip netns del "$swarm_ns$1"
