@@ -21,7 +21,7 @@ use skep::host::install::systemd;
 use skep::host::install::uninstall::BinaryOutcome;
 use skep::host::install::upgrade::Upgraded;
 use skep::host::net::address;
-use skep::host::os::heap::Heap;
+use skep::host::os::heap::{self, Heap};
 use skep::model::cluster::FEATURE_LEVEL;
 
 // The build script handles glibc. Some distributions also link musl dynamically by default.
@@ -35,6 +35,7 @@ compile_error!(
 static HEAP: Heap = Heap::new();
 
 fn main() -> ExitCode {
+    heap::limit_retained_memory();
     // Dispatch init and the shim first, because they start once per container.
     let mut raw = std::env::args_os();
     let name = raw.next().unwrap_or_default();

@@ -20,6 +20,18 @@ const SLOTS: usize = 3;
 /// The alignment that the C library guarantees for every block.
 const ALIGN_MAX: usize = 8;
 
+/// Makes glibc return freed memory to the kernel, as musl does. Call this before starting threads.
+///
+/// By default, glibc gives threads their own arenas, and raises its mmap threshold to the size of
+/// the largest freed block. A manager then retains the memory of its snapshots, and keeps growing.
+pub fn limit_retained_memory() {
+    #[cfg(target_env = "gnu")]
+    for (option, value) in [(nix::libc::M_ARENA_MAX, 1), (nix::libc::M_MMAP_THRESHOLD, 64 << 10)] {
+        // SAFETY: `mallopt` takes no pointers. If it fails, glibc keeps its default.
+        unsafe { nix::libc::mallopt(option, value) };
+    }
+}
+
 /// The allocator.
 #[derive(Debug)]
 pub struct Heap {
