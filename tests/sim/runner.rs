@@ -93,9 +93,16 @@ fn parse_faults(text: &str) -> BTreeSet<usize> {
     numbers.map(|item| item.parse().expect("a number")).collect()
 }
 
-/// The fault plans of `test` that reach known bugs. Their lines are `TEST SEED=n FAULTS=a,b`.
+/// Fault plans that reach a rare exception to an invariant.
+const EXCEPTION_PLANS: &[&str] = &[
+    // A disconnected worker restarts a task whose assignment a forced new cluster discards.
+    "swarm_quorum_loss SEED=13000257",
+];
+
+/// The fault plans that `test` always replays. Their lines are `TEST SEED=n FAULTS=a,b`.
 fn regressions(test: &str) -> Vec<RunOptions> {
-    let lines = include_str!("../data/sim/sabotage.txt").lines();
+    let lines =
+        include_str!("../data/sim/sabotage.txt").lines().chain(EXCEPTION_PLANS.iter().copied());
     let plans: BTreeSet<&str> =
         lines.filter_map(|it| it.strip_prefix(test)?.strip_prefix(" SEED=")).collect();
     let parse = |plan: &str| {

@@ -108,14 +108,13 @@ impl World {
     /// use, and the node cannot know that it no longer owns the task.
     pub(super) fn is_discarded(&self, task: &Task, node: NodeId) -> bool {
         let Some((old_epoch, _)) = &self.quorum_loss.old_epoch else { return false };
-        let is_lost =
-            |id| old_epoch.store.task(id).is_some() && self.reference.store.task(id).is_none();
-        let is_on = |reference: &ReferenceState| {
-            reference.store.task(task.id).and_then(|it| it.node) == Some(node)
+        let store = &self.reference.store;
+        let is_lost = |id| match (old_epoch.store.task(id), store.task(id)) {
+            (Some(old), Some(new)) => old.node == Some(node) && new.node != Some(node),
+            (Some(_), None) => true,
+            (None, _) => false,
         };
-        let is_known = self.reference.store.task(task.id).is_some();
-        (is_on(old_epoch) && !is_on(&self.reference))
-            || !is_known && (is_lost(task.id) || task.adopted_from.is_some_and(is_lost))
+        is_lost(task.id) || store.task(task.id).is_none() && task.adopted_from.is_some_and(is_lost)
     }
 
     /// Whether a new cluster may still be forced.
