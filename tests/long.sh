@@ -35,10 +35,10 @@ stage_properties() {
 }
 
 # Coverage-guided fuzzing of skep's own parsers, FUZZ_SECONDS (default 60) for each.
-stage_fuzz() { tests/fuzz.sh; }
+stage_fuzz() { tests/long/fuzz/run.sh; }
 
 # Plants known bugs one at a time, and checks that the simulation finds each.
-stage_sabotage() { tests/sabotage.sh; }
+stage_sabotage() { tests/long/sabotage/run.sh; }
 
 # The kill loops of the integration tests, ROUNDS times with other seeds.
 stage_kills() {
@@ -74,41 +74,41 @@ stage_mesh() {
 # PostgreSQL loses no acknowledged row in renames, restores and disk accidents, and in ROUNDS
 # (default 100) random faults, updates and moves.
 stage_postgres() {
-  tests/postgres_accidents.sh
-  tests/postgres_dump.sh
-  tests/postgres.sh
+  tests/long/postgres/accidents.sh
+  tests/long/postgres/dump.sh
+  tests/long/postgres/faults.sh
 }
 
 # PostgreSQL and SQLite stay intact and keep every copied row in COUNT (default 100) failovers.
-stage_standby() { tests/standby.sh; }
+stage_standby() { tests/long/standby/run.sh; }
 
 # One Compose file with nginx, a private image, Redis and PostgreSQL, through moves, a restore and removal.
-stage_stack() { tests/stack.sh; }
+stage_stack() { tests/long/stack/run.sh; }
 
 # The same projects under Docker Compose and under `skep compose`. Its timing needs an idle machine.
-stage_compose() { tests/compose.sh; }
+stage_compose() { tests/long/compose/run.sh; }
 
 # skep's and Docker's clients through a real sshd.
-stage_ssh() { tests/ssh.sh; }
+stage_ssh() { tests/long/ssh/run.sh; }
 
 # The commands and files of the task guides, with PostgreSQL, Caddy, Traefik, restic and sshd.
-stage_guides() { tests/guides.sh; }
+stage_guides() { tests/long/guides/run.sh; }
 
 # Two nodes beside the real firewalld, ufw and dhcpcd.
-stage_hosts() { tests/hosts.sh; }
+stage_hosts() { tests/long/hosts/run.sh; }
 
 # The dashboard in headless Chromium: on a mock of 50 nodes and 500 tasks, and on three real nodes.
-stage_dashboard() { tests/dashboard.sh; }
+stage_dashboard() { tests/long/dashboard/run.sh; }
 
 # Docker's CLI in three versions, the Python SDK, Prometheus, Traefik and Ansible, on three nodes.
-stage_clients() { tests/clients/run.sh; }
+stage_clients() { tests/long/clients/run.sh; }
 
 # Rolling upgrades from each released commit, and rollbacks to it. Run this after any change of a format.
 # RELEASES selects commits, each with an optional prebuilt binary: RELEASES="c287b62e=/path/to/skep".
 stage_upgrade() {
   local releases
   read -ra releases <<<"${RELEASES:-}"
-  tests/upgrade/rolling.sh "${releases[@]}"
+  tests/long/upgrade/run.sh "${releases[@]}"
 }
 
 # The units and an upgrade under systemd, in namespaces.
@@ -160,7 +160,7 @@ stage_bench() {
 stage_soak() { tests/bench/soak.sh; }
 
 # The Debian package, the install script and `cargo install --git`.
-stage_install() { tests/install.sh; }
+stage_install() { tests/long/install/run.sh; }
 
 # Builds the release files for every architecture.
 stage_release() { tests/release.sh; }

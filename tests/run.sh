@@ -61,7 +61,7 @@ stage_shell() {
 }
 
 stage_javascript() {
-  "$NODE_MODULES/.bin/biome" ci --error-on-warnings --config-path .config/biome.json src/cli/commands/dashboard tests/dashboard
+  "$NODE_MODULES/.bin/biome" ci --error-on-warnings --config-path .config/biome.json src/cli/commands/dashboard tests/long/dashboard
   "$NODE_MODULES/.bin/tsc" --project .config/tsconfig.json
 }
 

@@ -12,9 +12,9 @@ set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
-. tests/upgrade/lib.sh
+. tests/long/lib/images.sh
 . tests/lib/swarm.sh
-. tests/lib/boards.sh
+. tests/long/lib/nodes.sh
 
 BUDGET_MS=3000
 declare -A addresses=([skep]=10.9.1.50 [keepalived]=10.9.1.60)

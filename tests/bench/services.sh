@@ -16,7 +16,7 @@ for library in lib/{tools,node,swarm,boards,budgets} upgrade/lib; do . "tests/$l
 need_root "$0"
 need_packages redis-server:redis-server redis-benchmark:redis-tools
 SKEP=${SKEP:-$(need_rust && release_binary)}
-. tests/lib/postgres.sh
+. tests/long/lib/postgres.sh
 rounds=${ROUNDS:-9} seconds=${SECONDS_EACH:-1}
 
 create() { on 1 service create -q --no-resolve-image --network back --stop-signal KILL --constraint "node.hostname==pi$1" "${@:2}" >/dev/null; }

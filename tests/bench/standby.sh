@@ -22,15 +22,15 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/node.sh
 . tests/lib/swarm.sh
-. tests/lib/boards.sh
-. tests/lib/disks.sh
-. tests/upgrade/lib.sh
+. tests/long/lib/nodes.sh
+. tests/long/lib/disks.sh
+. tests/long/lib/images.sh
 if [ -z "${SKEP:-}" ]; then
   need_rust
   SKEP=$(release_binary)
 fi
-. tests/lib/postgres.sh
-. tests/lib/standby.sh
+. tests/long/lib/postgres.sh
+. tests/long/lib/standby.sh
 need_packages rsync:rsync
 export LC_ALL=C PGUSER=postgres PATH=$postgres/bin:$PATH
 

@@ -1,6 +1,6 @@
 //! The data roots and backups that releases wrote open with all their objects and data.
 //!
-//! `tests/upgrade/record-data-root.sh` recorded them. Their keys belong to throwaway clusters.
+//! `tests/long/upgrade/record-data-root.sh` recorded them. Their keys belong to throwaway clusters.
 
 use std::fs;
 use std::path::Path;

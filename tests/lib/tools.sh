@@ -6,7 +6,7 @@
 #   need_docker_client                Debian's docker client, unpacked below target/, never installed
 #   need_docker_proxy                 the same for docker-proxy
 #   need_test_tools                   the programs that the unit and integration tests run
-#   need_node_modules                 the npm packages of tests/dashboard/package-lock.json, below target/
+#   need_node_modules                 the npm packages of tests/long/dashboard/package-lock.json, below target/
 #   need_actionlint                   actionlint, below target/; ends the stage as not run if it is unavailable
 #   give_back                         what was built belongs to who called sudo: their own builds go on there
 
@@ -22,6 +22,17 @@ NOT_RUN=77
 not_run() {
   say "not run: $*"
   exit "$NOT_RUN"
+}
+
+# Waits for a command to succeed, by default up to a minute.
+#   usage: [WAIT_SECONDS=N] [POLL_SECONDS=N] wait_for DESCRIPTION COMMAND…
+wait_for() {
+  local description=$1 deadline=$((SECONDS + ${WAIT_SECONDS:-60}))
+  shift
+  until "$@" >/dev/null 2>&1; do
+    [ $SECONDS -lt $deadline ] || die "timed out waiting for $description"
+    sleep "${POLL_SECONDS:-0.2}"
+  done
 }
 
 need_root() {
@@ -146,11 +157,11 @@ need_test_tools() {
 
 # Sets NODE_MODULES. Installs again when the lock file has changed.
 need_node_modules() {
-  local folder=$top/target/tools/npm manifests=$top/tests/dashboard
+  local folder=$top/target/tools/npm manifests=$top/tests/long/dashboard
   export NODE_MODULES=$folder/node_modules
   need_packages node:nodejs npm:npm
   cmp -s "$manifests/package-lock.json" "$folder/installed.json" && return
-  say "installing the npm packages of tests/dashboard"
+  say "installing the npm packages of tests/long/dashboard"
   mkdir -p "$folder"
   cp "$manifests/package.json" "$manifests/package-lock.json" "$folder"
   (cd "$folder" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >&2) || die "npm ci failed"

@@ -1,4 +1,4 @@
-//! Builds with Buildah. `tests/compose.sh` builds with Docker.
+//! Builds with Buildah. `tests/long/compose/run.sh` builds with Docker.
 
 use std::fs;
 

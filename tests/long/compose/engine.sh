@@ -1,0 +1,51 @@
+# shellcheck shell=bash disable=SC2154 # tests/long/compose/run.sh sets the variables.
+# Runs Docker Engine on a fourth machine, 10.9.1.4, in its own mount and PID namespaces.
+
+engine_programs=$tools/docker.io/usr
+engine_cgroup=compose-peer-$$
+engine_pid=
+
+# The packages are only unpacked, because skep behaves differently beside an installed engine.
+need_engine() {
+  local pair
+  need_conda docker-compose docker-compose=5.5 docker-compose
+  for pair in sbin/dockerd:docker.io bin/containerd:containerd bin/tini-static:tini; do
+    [ -x "$engine_programs/${pair%:*}" ] || (unpack_docker "${pair#*:}") || not_run "cannot fetch ${pair#*:}"
+  done
+  need_docker_client
+}
+
+engine_start() {
+  local dir=$swarm_dir/engine
+  mkdir -p "$dir"/{etc,work}
+  machine_network 4
+  echo '{}' >"$dir/daemon.json"
+  # The engine writes to /etc/docker and /opt/containerd. tini reaps the shims.
+  # shellcheck disable=SC2016 # The inner shell expands its arguments.
+  PATH=$engine_programs/bin:$engine_programs/sbin:$PATH \
+    nsenter "--net=/run/netns/${swarm_ns}4" unshare --mount-proc --pid --fork --kill-child sh -ec '
+      mount -t tmpfs tmpfs /run
+      mount -t tmpfs tmpfs /opt
+      mount -t overlay -o "lowerdir=/etc,upperdir=$0/etc,workdir=$0/work" overlay /etc
+      rm -f /etc/resolv.conf
+      echo nameserver 10.9.1.100 >/etc/resolv.conf
+      exec tini-static -- "$@"' "$dir" \
+    dockerd --config-file "$dir/daemon.json" --data-root "$dir/data" --cgroup-parent "/$engine_cgroup" \
+    --exec-opt native.cgroupdriver=cgroupfs --insecure-registry "$REGISTRY" \
+    -H "$DOCKER_HOST" -H unix:///var/run/docker.sock >"$results/dockerd.log" 2>&1 </dev/null &
+  engine_pid=$!
+  wait_for "Docker Engine; see $results/dockerd.log" "$engine_programs/bin/docker" version
+  say "$(basename "$tools"/docker-compose/conda-meta/docker-compose-*.json .json), $("$engine_programs/sbin/dockerd" --version)"
+}
+
+# Killing PID 1 of the namespace ends the engine and its containers.
+engine_stop() {
+  [ -n "$engine_pid" ] || return 0
+  local cgroup
+  kill -KILL "$(pgrep -P "$engine_pid")"
+  wait "$engine_pid" 2>/dev/null
+  for cgroup in /sys/fs/cgroup/{,*/}"$engine_cgroup"; do
+    [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete
+  done
+  ip netns del "${swarm_ns}4"
+}

@@ -1,0 +1,95 @@
+#!/usr/bin/env bash
+# Runs the commands and files of the task guides in src/docs, and checks what the guides promise.
+#   usage: sudo tests/long/guides/run.sh [GUIDE…]          SKEP names a binary. VERBOSE=1 prints all output.
+#   GUIDE is one of: first-cluster https dead-node offsite-backup remote-deploy (default: all)
+#
+# Each guide has a script in tests/long/guides, which fails unless it has used every fenced block of the
+# guide. The machines have the guides' names and addresses, on a bridge without an uplink. Their
+# images come from a registry mirror on that bridge, and hold this machine's programs.
+set -euo pipefail
+top=$(cd "$(dirname "$0")/../../.." && pwd)
+cd "$top"
+. tests/lib/tools.sh
+. tests/lib/registry.sh
+. tests/long/lib/nodes.sh
+. tests/long/lib/images.sh
+. tests/long/lib/install.sh
+. tests/long/guides/lib/blocks.sh
+. tests/long/guides/lib/machines.sh
+. tests/long/guides/lib/images.sh
+. tests/long/guides/first-cluster.sh
+. tests/long/guides/https.sh
+. tests/long/guides/dead-node.sh
+. tests/long/guides/offsite-backup.sh
+. tests/long/guides/remote-deploy.sh
+
+guides=(first-cluster https dead-node offsite-backup remote-deploy)
+
+# Prints a block with all differences between the guides and what the test runs.
+substitute() {
+  local text=$1
+  text=${text//'https://acme-v02.api.letsencrypt.org/directory'/$acme_directory}
+  text=${text//'SWMTKN-1-…'/${join_token:-}}
+  # The machines have no systemd. This command also restarts the daemon.
+  text=${text//'systemctl restart skep'/skep upgrade /usr/bin/skep}
+  # The job runs every minute instead of at night.
+  text=${text//'30 3 * * * root'/* * * * * root}
+  printf '%s\n' "$text"
+}
+
+if [ "${1:-}" != --in-namespace ]; then
+  [ $# -gt 0 ] || set -- "${guides[@]}"
+  for guide; do
+    [[ " ${guides[*]} " = *" $guide "* ]] || die "unknown guide '$guide': use one of ${guides[*]}"
+  done
+  need_root "$0"
+  need_packages ip:iproute2 nft:nftables runc:runc jq:jq busybox:busybox-static pgrep:procps sudo:sudo \
+    openssl:openssl dnsmasq:dnsmasq-base ssh:openssh-client sshd:openssh-server script:bsdutils \
+    strip:binutils nginx:nginx-light
+  need_registry
+  compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
+  for guide; do
+    case $guide in
+    https) need_packages caddy:caddy pebble:pebble && need_conda traefik 'traefik>=3' traefik ;;
+    offsite-backup) need_packages restic:restic cron:cron ;;
+    remote-deploy) need_packages buildah:buildah ;;
+    esac
+  done
+  if [ -z "${SKEP:-}" ]; then
+    need_rust
+    cargo build --quiet
+    SKEP=$(built_skep debug)
+  fi
+  SKEP=$(realpath "$SKEP") exec unshare --mount --net tests/long/guides/run.sh --in-namespace "$@"
+fi
+shift
+
+clean_up() {
+  local status=$?
+  set +e
+  if [ $status != 0 ]; then
+    print_diagnostics >&2
+    say "error: the guide ${guide:-} failed; its last block was ${block_name:-none}"
+  fi
+  remove_machines
+  stop_servers
+  umount "$work/layers"
+  rm -rf "$work"
+  give_back
+  exit $status
+}
+
+work=$(mktemp -d "${TMPDIR:-/tmp}/skepguides.XXXXXX")
+trap clean_up EXIT
+trap 'exit 1' INT TERM
+start_network
+build_release
+push_nginx
+push_postgres
+for guide; do
+  say "== $guide"
+  "test_${guide//-/_}"
+  check_all_blocks_used "$guide"
+  remove_machines
+  say "== $guide: passed"
+done

@@ -1,0 +1,59 @@
+# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# Data roots on ext4 file systems of their own, on loop devices. Source this after tests/long/lib/nodes.sh.
+# The variable $script must hold the absolute path of the calling script.
+#
+# The script restarts in a private mount namespace. No other process can then keep a file system
+# mounted, and the kernel frees the mounts and loop devices when the script's last process exits.
+
+need_root "$0"
+need_packages mkfs.ext4:e2fsprogs losetup:mount python3:python3
+[ "${PRIVATE_MOUNTS_PID:-}" = $$ ] || PRIVATE_MOUNTS_PID=$$ exec unshare --mount "$BASH" "$script" "$@"
+[ -e /dev/loop-control ] || not_run "this machine has no loop devices"
+mkdir -p /run/netns
+mount -t tmpfs tmpfs /run/netns
+
+# Gives a node that is in no swarm an empty disk.   usage: disk_create NODE SIZE [MKFS_OPTION…]
+disk_create() {
+  power_off "$1"
+  find "$swarm_dir/$1/data" -mindepth 1 -delete
+  truncate -s "$2" "$swarm_dir/$1/disk"
+  mkfs.ext4 -q -b 4096 -E lazy_itable_init=0 "${@:3}" "$swarm_dir/$1/disk"
+  disk_boot "$1"
+}
+
+disk_is_detached() { [ -z "$(losetup --associated "$swarm_dir/$1/disk")" ]; }
+
+# power_off unmounts lazily. Until that has finished, a new mount would share the old page cache.
+disk_mount() {
+  wait_for "the disk of pi$1 to be unmounted" disk_is_detached "$1"
+  mount -o loop "$swarm_dir/$1/disk" "$swarm_dir/$1/data"
+}
+
+disk_boot() {
+  disk_mount "$1"
+  power_on "$1"
+}
+
+# Stops the file system without writing its dirty pages or its journal.
+disk_shut_down() {
+  python3 -S - "$swarm_dir/$1/data" <<'PYTHON'
+import fcntl, os, struct, sys
+EXT4_IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
+if not os.path.ismount(sys.argv[1]):
+    sys.exit(f"{sys.argv[1]} is not a mount point")
+fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), EXT4_IOC_SHUTDOWN, struct.pack("I", NOLOGFLUSH))
+PYTHON
+}
+
+# Like boards_stop. Each node with a disk first leaves the swarm, which removes its cgroups.
+disks_stop() {
+  local n
+  for n in $(seq "$swarm_size"); do
+    [ -e "$swarm_dir/$n/disk" ] || continue
+    kill -CONT "${swarm_pids[n]}" 2>/dev/null || (disk_boot "$n")
+    on "$n" leave --force >/dev/null
+    (power_off "$n")
+    wait "${swarm_pids[n]}"
+  done 2>/dev/null
+  boards_stop
+}

@@ -1,0 +1,422 @@
+#!/usr/bin/env bash
+# Upgrades a cluster from a released commit to this tree and rolls it back, node by node and under
+# load, with `skep upgrade`. No container may restart, no request may fail, no object may change.
+#   usage: sudo tests/long/upgrade/run.sh [COMMIT[=BINARY]]…
+# The default is every released commit. BINARY replaces a debug build of its commit, and the
+# variable NEW replaces one of this tree.
+set -euo pipefail
+top=$(cd "$(dirname "$0")/../../.." && pwd)
+cd "$top"
+. tests/lib/tools.sh
+. tests/lib/swarm.sh
+. tests/long/lib/images.sh
+
+# Releases 0.1.0 and 0.6.0.
+[ $# -gt 0 ] || set -- f7b53ac c287b62e
+
+need_root "$0"
+need_packages git:git ip:iproute2 nft:nftables runc:runc curl:curl jq:jq nginx:nginx-light \
+  busybox:busybox-static
+need_rust
+
+# Builds the tree in a directory and prints the path of its binary.
+build() {
+  (cd "$1" && cargo build --quiet --locked --bin skep --target-dir target --message-format json-render-diagnostics) |
+    jq -r '.executable // empty'
+}
+
+build_release() {
+  git cat-file -e "$1" || die "this clone lacks commit $1: run 'git fetch --unshallow'"
+  mkdir -p "target/released/$1"
+  git archive "$1" | tar -x -C "target/released/$1"
+  build "target/released/$1"
+}
+
+NEW=$(realpath "${NEW:-$(build .)}")
+new_level=$("$NEW" --feature-level)
+
+# Each node has its own host name and its own installed binary. `skep upgrade` restarts a daemon
+# that logs to its exec root, as one started by `skep init` does.
+machine_start() {
+  local dir=$swarm_dir/$1
+  mkdir "$dir/exec"
+  install "$swarm_binary" "$dir/skep"
+  in_node "$1" "$dir/skep" daemon --data-root "$dir/data" --exec-root "$dir/exec" \
+    >>"$dir/exec/daemon.log" 2>&1 </dev/null &
+  wait_for "the daemon of pi$1" on "$1" info
+}
+
+in_node() {
+  # shellcheck disable=SC2016 # The inner shell expands its arguments.
+  nsenter "--net=/run/netns/$swarm_ns$1" unshare --uts sh -c 'hostname "$0" && exec "$@"' "pi$1" "${@:2}"
+}
+
+on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 120 "$swarm_dir/$1/skep" "${@:2}"; }
+
+daemon_pid() { pgrep -f "^$swarm_dir/$1/skep daemon"; }
+
+clean_up() {
+  local status=$? n
+  set +e
+  touch "$swarm_dir/stop"
+  for n in "${nodes[@]}"; do
+    [ $status = 0 ] || tail -v -n 40 "$swarm_dir/$n/exec/daemon.log" >&2
+    swarm_pids[n]=$(daemon_pid "$n")
+  done
+  swarm_stop
+  exit $status
+}
+
+load_nginx_image() {
+  local root=$swarm_dir/nginx file n
+  rm -rf "$root"*
+  mkdir -p "$root"/{etc/nginx,run,var/lib/nginx,var/log/nginx,pages}
+  for file in /bin/busybox /usr/sbin/nginx $(ldd /usr/sbin/nginx | grep -o '/[^ ]*'); do
+    install -D "$file" "$root$file"
+  done
+  echo 'nobody:x:65534:65534::/:/bin/false' >"$root/etc/passwd"
+  echo 'nogroup:x:65534:' >"$root/etc/group"
+  cat >"$root/etc/nginx/nginx.conf" <<'CONFIG'
+daemon off;
+events {}
+http {
+  access_log off;
+  server { listen 80; root /pages; }
+}
+CONFIG
+  sed 's|root /pages;|location / { proxy_pass http://web; }|' "$root/etc/nginx/nginx.conf" >"$root/front.conf"
+  pack_image "$root" nginx:local '{"Cmd": ["/usr/sbin/nginx"]}' "$(api_of 1 /version | jq -r .Arch)"
+  for n in "${nodes[@]}"; do on "$n" image load -i "$root.tar"; done
+}
+
+create() { on "$1" service create -d --no-resolve-image "${@:2}"; }
+
+is_running() { [ "$(on 1 service ps "$1" --format '{{.CurrentState}}' | grep -c '^Running')" = "$2" ]; }
+
+# Port 8080 leads through the ingress mesh to `front`, and from there over a network to `web`,
+# which serves a page from a volume. `db` has one replica and a volume of its own.
+deploy() {
+  local n
+  load_nginx_image
+  on 1 network create back
+  for n in "${nodes[@]}"; do
+    on "$n" volume create --label "node=$n" pages
+    echo intact >"$(on "$n" volume inspect --format '{{.Mountpoint}}' pages)/index.html"
+  done
+  create 1 --name web --mode global --network back --mount src=pages,dst=/pages nginx:local
+  wait_for web is_running web ${#nodes[@]}
+  create 1 --name front --replicas 2 --network back -p 8080:80 nginx:local /usr/sbin/nginx -c /front.conf
+  wait_for front is_running front 2
+  create 1 --name db --network back --mount src=data,dst=/data nginx:local
+  wait_for db is_running db 1
+  ip -n "${swarm_ns}b" addr add 10.9.1.100/24 dev br0
+  for n in "${nodes[@]}"; do wait_for "port 8080 of pi$n" request "10.9.1.$n:8080"; done
+}
+
+request() { nsenter "--net=/run/netns/${swarm_ns}b" curl -sSf -m 20 --noproxy '*' -H 'Connection: close' "http://$1"; }
+
+# Prints one line per request until the file `stop` exists, for 30 minutes at most.
+generate_load() {
+  local deadline=$((SECONDS + 1800))
+  while [ -d "$swarm_dir" ] && [ ! -e "$swarm_dir/stop" ] && [ $SECONDS -lt $deadline ]; do
+    request "10.9.1.$1:8080/?[1-20]" 2>&1 || echo "a request to pi$1 failed"
+    sleep 0.02
+  done
+}
+
+# Prints everything that an upgrade must not change, from every node that holds it.
+state() {
+  local n pid
+  for n in "${managers[@]}"; do
+    # Release 0.1.0 reports a default heartbeat period that it does not use. It omits empty
+    # sections of the swarm's spec, and a service's address on the ingress network.
+    api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo} | del(.Spec.Dispatcher.HeartbeatPeriod) |
+      .Spec.TaskDefaults //= {} | .Spec.EncryptionConfig //= {AutoLockManagers: false}'
+    api_of "$n" /nodes | jq -S 'map({ID, Spec})'
+    api_of "$n" /networks/back | jq -S 'del(.Containers)'
+    api_of "$n" /services/web | jq -S .
+    api_of "$n" /services/front | jq -S '.Endpoint.VirtualIPs |= .[-1:]'
+    api_of "$n" /services/db | jq -S .
+    application_tasks "$n" | jq -S '{ID, Spec, NodeID, DesiredState, NetworksAttachments, State: .Status.State}'
+  done
+  for n in "${nodes[@]}"; do
+    api_of "$n" /volumes | jq -S .
+    api_of "$n" /images/nginx:local/json | jq -S .
+  done
+  # The process id and start time of each container.
+  for pid in $(application_tasks 1 | jq .Status.ContainerStatus.PID); do cut -d' ' -f1,22 "/proc/$pid/stat"; done
+}
+
+application_tasks() { api_of "$1" /tasks | jq '.[] | select(.Spec.Networks)'; }
+
+assert_undisturbed() {
+  state >"$swarm_dir/state.now"
+  diff -u "$swarm_dir/state" "$swarm_dir/state.now" || die "objects or containers changed"
+  ! grep -vx intact "$swarm_dir"/responses.* || die "requests failed"
+}
+
+# usage: assert_refused TEXT COMMAND…
+assert_refused() {
+  local output
+  ! output=$("${@:2}" 2>&1) || die "'${*:2}' should have failed: $output"
+  [[ $output == *"$1"* ]] || die "'${*:2}' should have reported '$1': $output"
+}
+
+prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
+
+# Release 0.1.0 records no claims, so the new leader must derive this one from the task.
+assert_volume_claimed() {
+  local node
+  node=$(on 1 service ps db -f desired-state=running --format '{{.Node}}')
+  wait_for "db's claim on $node" prints "data $node db" \
+    on 1 volume ls --cluster -f claimed=true --format '{{.Name}} {{.Node}} {{.Services}}'
+}
+
+replace_binary() {
+  local dir=$swarm_dir/$1
+  in_node "$1" "$dir/skep" upgrade --data-root "$dir/data" "$2"
+}
+
+# Runs a command while a task on a node has an open connection to `db`, and then uses that connection.
+#   usage: with_open_connection NODE COMMAND…
+with_open_connection() {
+  local pid address input response
+  pid=$(api_of 1 "/tasks/$(on 1 service ps -q --no-trunc -f "node=pi$1" web)" | jq .Status.ContainerStatus.PID)
+  address=$(api_of 1 /services/db | jq -r '.Endpoint.VirtualIPs[-1].Addr')
+  # shellcheck disable=SC2016 # The inner shell expands its arguments.
+  coproc nsenter -t "$pid" -n timeout 100 bash -c \
+    'exec 3<>"/dev/tcp/$0/80"; echo open; read -r; printf "GET / HTTP/1.0\r\n\r\n" >&3; head -n 1 <&3; read -r' "${address%/*}"
+  input=${COPROC[1]}
+  read -ru "${COPROC[0]}" response
+  "${@:2}"
+  echo >&"$input"
+  read -rt 20 -u "${COPROC[0]}" response || :
+  [[ $response == HTTP/1.1* ]] || die "a connection between tasks did not survive on pi$1"
+  echo >&"$input"
+  wait "$!" || :
+}
+
+switch_node() { say "pi$1: $(replace_binary "$1" "$2")"; }
+
+# Installs a binary on nodes, one at a time, and uses the mixed cluster after each.
+switch_to() {
+  local binary=$1 n manager
+  for n in "${@:2}"; do
+    with_open_connection "$n" switch_node "$n" "$binary"
+    cmp "$binary" "/proc/$(daemon_pid "$n")/exe" || die "pi$n runs another binary"
+    [ -z "$unlock_key" ] || [ "$n" = "$worker" ] || on "$n" unlock <<<"$unlock_key" >/dev/null
+    swarm_ready ${#nodes[@]}
+    for manager in "${managers[@]}"; do
+      create "$manager" --name "probe$manager" --constraint "node.hostname==pi$n" --stop-signal KILL \
+        nginx:local /bin/busybox sh -c 'echo started; exec /bin/busybox sleep 1000' >/dev/null
+      wait_for "a task on pi$n" is_running "probe$manager" 1
+      wait_for "logs from pi$n" prints started on "$manager" service logs "probe$manager"
+      on "$manager" exec "probe$manager.1" /bin/busybox true
+      on "$manager" service rm "probe$manager" >/dev/null
+    done
+    assert_undisturbed
+  done
+}
+
+snapshots() { find "$swarm_dir/1/data/raft" -name '*snap*' -exec cksum {} +; }
+
+# Grows the log until the managers compact it, so that the other release has to read a snapshot.
+force_snapshot() {
+  local before padding round
+  before=$(snapshots) padding=$(printf '%0100000d' 0)
+  for round in $(seq 100); do
+    create 1 --name padding --replicas 0 --label "a=$padding" --label "b=$padding" nginx:local >/dev/null
+    on 1 service rm padding >/dev/null
+    [ "$(snapshots)" = "$before" ] || return 0
+  done
+  die "no snapshot after $round large services"
+}
+
+has_floating_ip_holder() {
+  api_of 1 '/info?floatingIpHolder=1' | jq -e '.Swarm.FloatingIPHolder | length > 0' >/dev/null
+}
+
+# Starts with all nodes at the released commit and ends with all upgraded and finalized.
+finalize_upgrade() {
+  local last=${managers[-1]}
+  if [ "$old_level" = "$new_level" ]; then
+    say "both binaries have feature level $new_level, so there is no upgrade to finalize"
+    switch_to "$NEW" "${nodes[@]}"
+    return
+  fi
+  switch_to "$NEW" "${managers[@]:0:${#managers[@]}-1}"
+  assert_refused "upgrade skep on manager pi$last" on 1 upgrade --finalize
+  if [ "$old_level" = 1 ]; then
+    enable_features_after_level_1
+  else
+    switch_to "$NEW" "$last"
+    has_level "$old_level" || die "the feature level rose before the upgrade was finalized"
+    on "$last" upgrade --finalize
+  fi
+  wait_for "feature level $new_level" has_level "$new_level"
+  assert_refused "upgrade skep on it" on 1 node promote "pi$worker"
+  # The old worker still reconnects and runs other tasks.
+  switch_to "$OLD" "$worker"
+  switch_to "$NEW" "$worker"
+  # A rollback after the window is refused, and the node keeps running the new release.
+  assert_refused "rollback window has ended" replace_binary 1 "$OLD"
+  if [ "$old_level" = 1 ]; then
+    wait_for "the new setting on all nodes" is_running new ${#nodes[@]}
+    assert_refused "rollback window has ended" replace_binary "$worker" "$OLD"
+  fi
+  assert_undisturbed
+}
+
+has_level() { [ "$(api_of 1 /swarm | jq .FeatureLevel)" = "$1" ]; }
+
+# Upgrades the last manager and finalizes. Settings that release 0.1.0 lacks work only afterwards.
+enable_features_after_level_1() {
+  local last=${managers[-1]}
+  local service=(--name new --mode global --mount "type=bind,src=$swarm_dir/created,dst=/new,bind-create-src" nginx:local)
+  assert_refused "upgrade skep on manager pi$last" create 1 "${service[@]}"
+  switch_to "$NEW" "$last"
+  assert_refused "run 'skep upgrade --finalize'" create "$last" "${service[@]}"
+  prints "not stored below feature level" create "$last" --name early --replicas 0 --log-driver journald nginx:local ||
+    die "no warning about a setting that is not stored"
+  on 1 volume create movable >/dev/null
+  assert_refused "run 'skep upgrade --finalize'" on 1 volume move movable "pi$last"
+  assert_refused "run 'skep upgrade --finalize'" on 1 update --floating-ip 10.9.1.200
+  on "$last" upgrade --finalize
+  on 1 update --floating-ip 10.9.1.200 >/dev/null
+  wait_for "a manager to hold the floating IP" has_floating_ip_holder
+  on 1 update --floating-ip none >/dev/null
+  assert_refused "pi$worker runs an older release" on 1 volume move movable "pi$worker"
+  on 1 volume move movable "pi$last" >/dev/null
+  prints movable on "$last" volume ls || die "the volume did not move"
+  on "$last" volume rm movable >/dev/null
+  # A setting without effect does not keep tasks away from the old worker.
+  create "$last" --name journal --mode global --log-driver journald nginx:local >/dev/null
+  wait_for "a stored log driver on all nodes" is_running journal ${#nodes[@]}
+  prints journald on 1 service inspect journal || die "the log driver was not stored"
+  create "$last" "${service[@]}" >/dev/null
+  wait_for "the new setting on the managers" is_running new ${#managers[@]}
+  wait_for "the old worker to be named" prints "upgrade skep on pi$worker" on 1 service ps --no-trunc new
+}
+
+start_nodes() {
+  mapfile -t nodes < <(seq "$1")
+  swarm_start "$OLD" "$1"
+  trap clean_up EXIT
+}
+
+# usage: rolling_upgrade AUTOLOCK ROLE…     Node 1 is a manager, and the last node the only worker.
+rolling_upgrade() {
+  local n clients=() reversed
+  say "== autolock $1: manager ${*:2}"
+  start_nodes $#
+  worker=$# managers=("${nodes[@]:0:$#-1}") unlock_key=
+  mapfile -t reversed < <(seq $# -1 1)
+  swarm_init "${@:2}"
+  if [ "$1" = true ]; then
+    on 1 update --autolock=true >/dev/null
+    unlock_key=$(on 1 unlock-key -q)
+  fi
+  deploy >/dev/null
+  force_snapshot
+  state >"$swarm_dir/state"
+  for n in "${nodes[@]}"; do
+    generate_load "$n" >"$swarm_dir/responses.$n" &
+    clients+=($!)
+  done
+
+  switch_to "$NEW" "${nodes[@]}"
+  assert_volume_claimed
+  force_snapshot
+  switch_to "$OLD" "${nodes[@]}"
+  switch_to "$NEW" "${reversed[@]}"
+  switch_to "$OLD" "${reversed[@]}"
+  finalize_upgrade
+  assert_volume_claimed
+
+  touch "$swarm_dir/stop"
+  wait "${clients[@]}"
+  assert_undisturbed
+  for n in "${nodes[@]}"; do
+    [ "$(wc -l <"$swarm_dir/responses.$n")" -ge 100 ] || die "pi$n received almost no load"
+  done
+  say "$(cat "$swarm_dir"/responses.* | wc -l) requests, none failed"
+}
+
+# An older leader does not know of image volumes, and starts the new task before it stops the old.
+assert_one_writer() {
+  local root=$swarm_dir/store
+  install -D /bin/busybox "$root/busybox"
+  pack_image "$root" store:1 \
+    '{"Cmd": ["/busybox", "sleep", "1000"], "StopSignal": "SIGKILL", "Volumes": {"/store": {}}}' \
+    "$(api_of 1 /version | jq -r .Arch)"
+  on "$worker" image load -i "$root.tar" >/dev/null
+  create 1 --name app_store --label com.docker.stack.namespace=app --update-order start-first \
+    --constraint "node.hostname==pi$worker" store:1 >/dev/null
+  wait_for app_store is_running app_store 1
+  on 1 service update -d --force app_store >/dev/null
+  wait_for "the second writer's refusal" prints "still writes to /store" on 1 service ps --no-trunc app_store
+  is_running app_store 1 || die "the first writer has stopped"
+  on 1 service update -d --force --update-order stop-first app_store >/dev/null
+  wait_for "a stop-first update" prints '"completed"' api_of 1 /services/app_store
+  on 1 service rm app_store >/dev/null
+}
+
+# Moves a volume that is being written to each node in turn.   usage: assert_volume_moves MANAGER NODE…
+assert_volume_moves() {
+  local n lines=0 log volume=moved$1
+  load_nginx_image >/dev/null
+  create "$1" --name mover --mount "src=$volume,dst=/data" --stop-signal KILL nginx:local /bin/busybox sh -c \
+    'while /bin/busybox usleep 20000; do echo line >>/data/log; done' >/dev/null
+  wait_for "the first write" compgen -G "$swarm_dir/*/data/volumes/$volume/_data/log"
+  for n in "${@:2}"; do
+    log=$swarm_dir/$n/data/volumes/$volume/_data/log
+    [ -e "$log" ] || on "$1" volume move "$volume" "pi$n" >/dev/null
+    [ "$(grep -c ^pi "$log")" = $lines ] || die "the move to pi$n lost data"
+    echo "pi$n" >>"$log"
+    lines=$((lines + 1))
+  done
+  on "$1" service rm mover >/dev/null
+}
+
+mixed_joins() {
+  say "== joins between releases"
+  start_nodes 3
+  replace_binary 2 "$NEW"
+  replace_binary 3 "$NEW"
+  swarm_init manager worker
+  # An upgraded manager could answer the worker's query in place of the leader.
+  on 1 node demote pi2 >/dev/null
+  on 3 volume create spare >/dev/null
+  if [ "$old_level" = 1 ]; then
+    wait_for "pi3 to ask the old manager" prints "runs an older release" on 3 volume ls -f dangling=true
+    assert_refused "runs an older release" on 3 volume prune --all --force
+  else
+    wait_for "pi3 to prune its unused volume" prints spare on 3 volume prune --all --force
+  fi
+  [ "$old_level" -ge 7 ] || worker=3 assert_one_writer
+  [ "$old_level" -lt 5 ] || assert_volume_moves 1 1 2 3 1
+  [ "$old_level" -ge 10 ] || SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock \
+    assert_refused "feature level 10" "$NEW" service create -d --schedule @daily skep/hello
+  swarm_reset
+
+  on 2 init --advertise-addr 10.9.1.2 >/dev/null
+  if [ "$old_level" != "$new_level" ]; then
+    assert_refused "feature level" on 1 join --token "$(on 2 join-token -q manager)" 10.9.1.2
+  fi
+  on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
+  swarm_ready 2 2
+  create 2 --name nightly --schedule @yearly skep/hello >/dev/null
+  [ "$old_level" -ge 10 ] || SKEP_HOST=unix://$swarm_dir/2/exec/skep.sock \
+    assert_refused "older skep" "$OLD" service update -d --env-add A=1 nightly
+  [ "$old_level" -lt 5 ] || assert_volume_moves 2 1 2 1
+}
+
+for release in "$@"; do
+  if [[ $release == *=* ]]; then OLD=$(realpath "${release#*=}"); else OLD=$(build_release "$release"); fi
+  # Release 0.1.0 lacks this option.
+  old_level=$("$OLD" --feature-level 2>/dev/null) || old_level=1
+  say "== from ${release%%=*} at feature level $old_level to level $new_level"
+  (mixed_joins)
+  (rolling_upgrade false manager worker)
+  (rolling_upgrade true manager manager worker)
+done
