@@ -13,6 +13,7 @@ use skep::host::install::stored_level;
 use skep::model::cluster::FEATURE_LEVEL;
 
 use crate::backup::with_passphrase;
+use crate::cluster::Cluster;
 use crate::node::{Node, run_checked};
 use crate::readback::{assert_contains, update};
 
@@ -24,6 +25,14 @@ const DATA_ROOT_0_6: &str = "tests/data/released/data-root-0.6.0.tar.gz";
 
 /// A backup of the cluster in [`DATA_ROOT_0_6`].
 const BACKUP_0_6: &str = "tests/data/released/backup-0.6.0.skep";
+
+/// Has the same, and the Compose project `kept` with a fixed address, a sidecar and a schedule.
+const DATA_ROOT_0_7: &str = "tests/data/released/data-root-0.7.0.tar.gz";
+
+/// That cluster's worker, with a standby of `kept`'s volume and bind, and three restore points.
+const STANDBY_ROOT_0_7: &str = "tests/data/released/standby-root-0.7.0.tar.gz";
+
+const BACKUP_0_7: &str = "tests/data/released/backup-0.7.0.skep";
 
 fn extract(archive: &str, dir: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
@@ -107,28 +116,28 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     assert_write_back_replaces_no_task(&node);
 }
 
-/// Runs `test` on a node with [`DATA_ROOT_0_6`]. The stack was deployed from `/srv/project`, so the
-/// test gets a mount namespace in which `/srv` is the node's directory.
-fn with_data_root_0_6(test: impl FnOnce(&mut Node) + Send) {
+/// Runs `test` on a node with a recorded data root. The stack was deployed from `/srv/project`, so
+/// the test gets a mount namespace in which `/srv` is the node's directory.
+fn with_data_root(archive: &str, test: impl FnOnce(Node) + Send) {
     let run = || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none).unwrap();
-        test(&mut Node::start_prepared(&[], |dir| {
-            extract(DATA_ROOT_0_6, dir);
+        test(Node::start_prepared(&[], |dir| {
+            extract(archive, dir);
             mount(Some(dir), "/srv", none, MsFlags::MS_BIND, none).unwrap();
         }));
     };
     std::thread::scope(|scope| scope.spawn(run).join().unwrap());
 }
 
-fn assert_0_6_is_intact(node: &Node) {
+fn assert_stack_is_intact(node: &Node, version: &str, responses: usize) {
     for (port, page) in [(8080, "written by"), (8081, "bind of"), (8082, "image volume of")] {
         let served = node.wait(page, || node.get(&format!("127.0.0.1:{port}")));
-        assert_eq!(served, format!("{page} 0.6.0\n"));
+        assert_eq!(served, format!("{page} {version}\n"));
     }
     let recorded = recorded_responses(node);
-    assert_eq!(recorded.len(), 9);
+    assert_eq!(recorded.len(), responses);
     for (path, response) in &recorded {
         assert_contains(&node.api(path), response, path);
     }
@@ -139,13 +148,13 @@ fn assert_0_6_is_intact(node: &Node) {
 
 #[test]
 fn a_data_root_of_0_6_keeps_its_volume_its_bind_and_its_image_volume() {
-    with_data_root_0_6(|node| {
-        assert_0_6_is_intact(node);
+    with_data_root(DATA_ROOT_0_6, |mut node| {
+        assert_stack_is_intact(&node, "0.6.0", 9);
         assert_eq!(stored_level::required(&node.data_root()), 6, "a rollback is still possible");
         node.ok(&["upgrade", "--finalize"]);
         node.stop_daemon();
         node.start_daemon();
-        assert_0_6_is_intact(node);
+        assert_stack_is_intact(&node, "0.6.0", 9);
         assert_eq!(node.api("/swarm")["FeatureLevel"], FEATURE_LEVEL);
 
         // The anonymous volume was adopted, so the next task has its data too.
@@ -157,19 +166,92 @@ fn a_data_root_of_0_6_keeps_its_volume_its_bind_and_its_image_volume() {
     });
 }
 
+/// Checks that `volume` holds what `kept_rows` held on a day of the recording.
+fn assert_rows_of_day(node: &Node, volume: &str, day: usize) {
+    let dir = node.data_root().join("volumes").join(volume).join("_data");
+    assert_eq!(fs::read_to_string(dir.join("index.html")).unwrap(), format!("day {day}\n"));
+    let markers: Vec<_> = (1..=3).filter(|n| dir.join(format!("only-{n}")).exists()).collect();
+    assert_eq!(markers, [day]);
+}
+
+fn wait_for_day(node: &Node, day: usize) {
+    for url in ["127.0.0.1:8083", "127.0.0.1:8083/notes"] {
+        node.wait(url, || node.get(url).filter(|page| *page == format!("day {day}\n")));
+    }
+}
+
 #[test]
-fn a_backup_of_0_6_restores_its_objects() {
+fn a_cluster_of_0_7_keeps_its_standby_and_its_history() {
+    fs::copy("/bin/busybox", "/run/busybox").unwrap();
+    with_data_root(DATA_ROOT_0_7, |manager| {
+        let worker = Node::start_prepared(&[], |dir| extract(STANDBY_ROOT_0_7, dir));
+        let cluster = Cluster::from_nodes(vec![manager, worker]);
+        let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
+        for (node, address) in [(manager, "10.9.1.1/24"), (worker, "10.9.1.2/24")] {
+            run_checked(node.command("ip").args(["address", "add", address, "dev", "eth0"]));
+        }
+        wait_for_day(manager, 3);
+        assert_stack_is_intact(manager, "0.7.0", 12);
+        manager.wait_running("kept_sidecar", 1);
+        assert_eq!(stored_level::required(&manager.data_root()), 10, "a rollback is possible");
+        manager.wait("a round", || {
+            let standby = &manager.api("/skep/standbys")[0];
+            (standby["State"] == "current" && standby["LastRound"].is_object()).then_some(())
+        });
+
+        let points = fs::read_to_string(manager.dir.join("points")).unwrap();
+        let points: Vec<_> = points.lines().collect();
+        for day in 1..=3 {
+            let into = format!("day{day}");
+            manager.ok(&[
+                "volume",
+                "restore",
+                "--at",
+                points[day - 1],
+                "--into",
+                &into,
+                "kept_rows",
+            ]);
+            assert_rows_of_day(worker, &into, day);
+        }
+        manager.ok(&["volume", "restore", "--force", "--at", points[0], "kept_rows"]);
+        wait_for_day(manager, 1);
+    });
+}
+
+#[test]
+fn a_standby_of_0_7_is_readable_without_its_manager() {
+    let node = Node::start_prepared(&[], |dir| extract(STANDBY_ROOT_0_7, dir));
+    node.ok(&["volume", "restore", "--node", "self", "--into", "rescued", "kept_rows"]);
+    assert_rows_of_day(&node, "rescued", 3);
+}
+
+#[test]
+fn a_volume_archive_of_0_7_imports() {
+    let node = Node::start();
+    let archive = include_bytes!("../data/released/volume-0.7.0.tar");
+    assert_eq!(node.skep_with_input(&["volume", "import", "rows"], archive).code, 0);
+    assert_rows_of_day(&node, "rows", 3);
+}
+
+#[test]
+fn released_backups_restore_their_objects() {
+    assert_backup_restores(BACKUP_0_6, DATA_ROOT_0_6);
+    assert_backup_restores(BACKUP_0_7, DATA_ROOT_0_7);
+}
+
+fn assert_backup_restores(backup: &str, data_root: &str) {
     let node = Node::start_prepared(&[], |dir| {
-        extract(DATA_ROOT_0_6, dir);
+        extract(data_root, dir);
         fs::remove_dir_all(dir.join("data")).unwrap();
     });
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(BACKUP_0_6);
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(backup);
     let restore = with_passphrase(&node, &["restore", file.to_str().unwrap()]);
     let restore = restore.each_ref().map(String::as_str);
     node.ok(&[&restore[..], &["--advertise-addr", "127.0.0.1"]].concat());
     let recorded = recorded_responses(&node);
-    for path in ["/services/web", "/services/app_bind", "/services/app_store", "/secrets/password"]
-    {
+    let services = recorded.keys().map(String::as_str).filter(|it| it.starts_with("/services/"));
+    for path in services.chain(["/secrets/password"]) {
         assert_contains(&node.api(path)["Spec"], &recorded[path]["Spec"], path);
     }
     assert_eq!(node.api("/swarm")["JoinTokens"], recorded["/swarm"]["JoinTokens"]);

@@ -1,27 +1,25 @@
 #!/usr/bin/env bash
-# Records a small data root, the API's responses and a backup with a released binary, for
-# tests/it/released_data.rs. Run it once per release; a recorded file never changes.
-#   usage: sudo unshare --uts --mount tests/long/upgrade/record-data-root.sh BINARY
+# Records the data roots of a manager and its standby's node, the API's responses, a backup and a volume
+# archive with a released binary, for tests/it/released_data.rs. Then freezes them and the golden files
+# in tests/data/released/SHA256SUMS. Run it once per release; a recorded file never changes.
+#   usage: sudo SKEP=BINARY tests/long/upgrade/record-data-root.sh
 set -euo pipefail
-binary=$(realpath "$1")
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/images.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 
-need_root "$0"
-for namespace in uts mnt; do
-  [ "$(readlink /proc/self/ns/$namespace)" != "$(readlink /proc/$PPID/ns/$namespace)" ] ||
-    die "this script sets the host name and mounts /srv: run it with 'unshare --uts --mount'"
-done
-hostname pi1
-version=$("$binary" --version | cut -d' ' -f3)
-swarm_start "$binary" 1
+version=$("${SKEP:?name the released binary}" --version | cut -d' ' -f3)
+released=tests/data/released
+[ ! -e "$released/data-root-$version.tar.gz" ] || die "release $version is already recorded"
+isolate "$@"
+offset=$TMPDIR/clock-offset
+set_days_ago() { echo $((-86400 * $1)) >"$offset"; }
+set_days_ago 4
+swarm_options=(--clock-offset "$offset")
+start_nodes 2
 node=$swarm_dir/1
 
-# The certificate expires soon, so the test covers the same case in every later year.
-on 1 init --advertise-addr 127.0.0.1 --cert-expiry 1h --task-history-limit 3 >/dev/null
+# The certificates have expired by today, so the test covers the same case in every later year.
+on 1 init --advertise-addr 10.9.1.1 --cert-expiry 90h --task-history-limit 3 >/dev/null
 on 1 node update --label-add rack=a pi1
 on 1 network create --subnet 10.77.0.0/24 --label tier=back back
 on 1 volume create --label keep=yes pages
@@ -63,10 +61,48 @@ wait_for "the task with a VOLUME" on 1 exec app_store.1 /busybox sh -c "echo 'im
 for port in 8081 8082; do
   wait_for "port $port" ip netns exec "${swarm_ns}1" curl -sf "http://127.0.0.1:$port/"
 done
+
+# A Compose project with a fixed address, a sidecar and a schedule. Its volume and bind get a standby.
+# A bind from /run is not data, so busybox stays out of the copy.
+cp /bin/busybox /run/busybox
+mkdir "$project/notes"
+cat >"$project/kept.yaml" <<'COMPOSE'
+x-site: &site {image: "site:1", pull_policy: never, volumes: ["/run/busybox:/busybox:ro"]}
+services:
+  db:
+    <<: *site
+    restart: always
+    ports: ["8083:80"]
+    networks: {default: {ipv4_address: 10.78.0.9}}
+    volumes: ["rows:/pages", "./notes:/pages/notes", "/run/busybox:/busybox:ro"]
+  sidecar: {<<: *site, restart: always, network_mode: "service:db", command: /busybox sleep 1d}
+  job: {<<: *site, command: /busybox true, x-skep: {schedule: "30 3 29 2 *", time_zone: Europe/Berlin}}
+networks:
+  default: {ipam: {config: [{subnet: 10.78.0.0/24}]}}
+volumes:
+  rows:
+COMPOSE
+on 1 compose -p kept -f "$project/kept.yaml" up -d
+on 2 join --token "$(on 1 join-token -q worker)" 10.9.1.1
+swarm_ready 2
+on 2 image load -i "$node/image.tar"
+
+has_points() { [ "$(on 1 volume history -q kept_rows | wc -l)" = "$1" ]; }
+
+# The restore points are a day apart, so that thinning keeps them all.
+for day in 1 2 3; do
+  set_days_ago $((4 - day))
+  on 1 exec kept_db /busybox sh -c "cd /pages && rm -f only-* && echo day $day | tee index.html notes/index.html >only-$day"
+  # A change of the interval starts a round.
+  on 1 volume standby add --node pi2 --interval "$((100 + day))h" --max-pause 20s kept_rows
+  wait_for "restore point $day" has_points $day
+done
+on 1 volume history -q kept_rows | sort >"$node/points"
+on 1 volume export -o "$released/volume-$version.tar" kept_rows
 cp -a "$project" "$node/project"
 
 printf hunter2 | on 1 secret create password -
-SKEP_PASSPHRASE='correct horse' on 1 backup "tests/data/released/backup-$version.skep"
+SKEP_PASSPHRASE='correct horse' on 1 backup "$released/backup-$version.skep"
 
 record() { api_of 1 "$1" | jq --arg path "$1" "{(\$path): ($2)}"; }
 {
@@ -75,14 +111,18 @@ record() { api_of 1 "$1" | jq --arg path "$1" "{(\$path): ($2)}"; }
   record /services/web .
   record /services/app_bind .
   record /services/app_store .
+  for name in db sidecar job; do record "/services/kept_$name" '{ID, Spec, Endpoint}'; done
   record /secrets/password .
   record /networks/back 'del(.Containers, .Peers)'
   record /volumes/pages 'del(.Mountpoint)'
   record /images/site:1/json '{Id, RepoTags, Config, RootFS}'
 } | jq -s add >"$node/responses.json"
 
-on 1 system shutdown
-wait "${swarm_pids[1]}"
-tar -C "$node" --sparse -czf "tests/data/released/data-root-$version.tar.gz" data project responses.json
-# Only a running daemon can leave the swarm and clean up.
-machine_start 1
+for n in 2 1; do
+  on $n system shutdown
+  wait "${swarm_pids[n]}"
+done
+tar -C "$node" --sparse -czf "$released/data-root-$version.tar.gz" data project responses.json points
+tar -C "$swarm_dir/2" --sparse -czf "$released/standby-root-$version.tar.gz" data
+sha256sum tests/data/wire/* "$released"/*-* >"$released/SHA256SUMS"
+umount --lazy /srv
