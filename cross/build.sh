@@ -3,10 +3,10 @@
 # the same bytes each time.
 #   usage: sudo cross/build.sh [TARGET…]     TARGET is one of: x86_64 aarch64 armv7 armv6 (default: all)
 #
-# Leaves in dist/: skep-VERSION-TARGET, its .tar.gz and .deb, install.sh and SHA256SUMS (cross/package.sh); files of
-# an earlier run are removed. What was built is kept below target/cross, so that a second run builds only what
-# has changed; there the binaries with their symbols are, too. For the target PROVED, tests/release/processor.rs is
-# built beside them, for tests/release.sh. Builds one target at a time.
+# Leaves in dist/: skep-VERSION-TARGET, its .tar.gz and .deb, its compilers in .buildinfo, install.sh and SHA256SUMS
+# (cross/package.sh); files of an earlier run are removed. What was built is kept below target/cross, so that a second
+# run builds only what has changed; there the binaries with their symbols are, too. For the target PROVED,
+# tests/release/processor.rs is built beside them, for tests/release.sh. Builds one target at a time.
 #
 # Compiler of C, linker and musl are zig's. The standard library is made from its source with Debian's toolchain,
 # where there is one: rustup's comes with tables for unwinding that reach all of the program, a megabyte of six.
@@ -110,15 +110,23 @@ build() {
   # standard library's own copy of it asks the environment.
   [[ $triple != arm* ]] || flags+=(--cfg=libc_unstable_musl_v1_2)
   export RUST_LIBC_UNSTABLE_MUSL_V1_2_3=1
-  local variable=${triple//-/_} proof=()
-  [ "$target" != "${PROVED:-}" ] || proof=(--example processor)
-  env "CARGO_TARGET_${variable^^}_RUSTFLAGS=${flags[*]}" "CFLAGS_$variable=$c_flags" \
+  local variable=${triple//-/_}
+  local zigbuild=(env "CARGO_TARGET_${variable^^}_RUSTFLAGS=${flags[*]}" "CFLAGS_$variable=$c_flags" \
     "SKEP_LINKER_VARIABLE=CARGO_TARGET_${variable^^}_LINKER" ${allocator[@]+"${allocator[@]}"} \
     CARGO_PROFILE_RELEASE_STRIP=none CARGO_TARGET_DIR="$cache/build" \
-    cargo-zigbuild zigbuild --quiet --release --locked --bin skep ${proof[@]+"${proof[@]}"} --target "$triple" ${std[@]+"${std[@]}"}
+    cargo-zigbuild zigbuild --quiet --release --locked --target "$triple" ${std[@]+"${std[@]}"})
+  "${zigbuild[@]}" --bin skep
   mkdir -p "$cache/symbols" dist
   cp "$cache/build/$triple/release/skep" "$cache/symbols/$name"
-  [ ${#proof[@]} = 0 ] || cp "$cache/build/$triple/release/examples/processor" "$cache/symbols/processor-$target"
+  # An example enables the features of dev-dependencies, which must not reach the released binary.
+  if [ "$target" = "${PROVED:-}" ]; then
+    "${zigbuild[@]}" --example processor
+    cp "$cache/build/$triple/release/examples/processor" "$cache/symbols/processor-$target"
+  fi
+  {
+    "${RUSTC:-rustc}" --version --verbose
+    printf '%s\n' "target: $triple" "built with: $recipe" "zig: $ZIG" "cargo-zigbuild: $ZIGBUILD"
+  } >"dist/$name.buildinfo"
   llvm-objcopy --strip-all "$cache/symbols/$name" "$cache/$name"
   python3 cross/licences.py "$triple" "$zig" ${notices[@]+"${notices[0]}"} >"$cache/$name.licences"
   cross/package.sh "$cache/$name" "$cache/$name.licences" "$version" "$target" dist

@@ -112,6 +112,9 @@ for target; do
   tar -tzf "$file.tar.gz" | sort | tr '\n' ' ' | grep -q "$name/LICENCES-OF-PARTS.txt .*$name/skep .*$name/skep.openrc .*$name/skep.service" ||
     die "$file.tar.gz is not whole"
   dpkg-deb --fsys-tarfile "$file.deb" | tar -xO ./usr/bin/skep | cmp - "$file" || die "$file.deb does not contain $file"
+  compiler=$(head -n 1 "$file.buildinfo")
+  [[ $compiler = rustc\ * && $(readelf -p .comment "$symbols/$name") = *"rustc version ${compiler#rustc }"* ]] ||
+    die "$file.buildinfo does not name the compiler of $file"
   echo "$name: $bytes bytes, runs${run:+ with ${run[*]}}"
   python3 tests/bench/size.py "$symbols/$name" 25
 done
