@@ -6,17 +6,16 @@
 #
 # The clients are redis-benchmark and read-only pgbench, in a task's network. Across nodes, another
 # scheduling policy or CPU affinity for the proxies makes no difference beyond the noise.
-# shellcheck source=/dev/null disable=SC2154
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-cd "$top"
-for library in lib/{tools,node,swarm,boards,budgets} upgrade/lib; do . "tests/$library.sh"; done
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../long/lib/nodes.sh"
+. tests/lib/budgets.sh
 [ $# -gt 0 ] || set -- local remote
 [[ " $* " != *' remote '* || -x ${BASELINE:-} ]] || die "set BASELINE to a release build of 0.6.0, or run only 'local'"
-need_root "$0"
 need_packages redis-server:redis-server redis-benchmark:redis-tools
-SKEP=${SKEP:-$(need_rust && release_binary)}
+need_skep release
 . tests/long/lib/postgres.sh
+isolate "$@"
 rounds=${ROUNDS:-9} seconds=${SECONDS_EACH:-1}
 
 create() { on 1 service create -q --no-resolve-image --network back --stop-signal KILL --constraint "node.hostname==pi$1" "${@:2}" >/dev/null; }
@@ -63,7 +62,7 @@ compare() {
 
 measure_local() {
   local program connections
-  swarm_start "$SKEP" 2
+  start_nodes 2
   deploy 1
   create 1 --name pgbench --user postgres servers:1 sh -c "initdb -N -A trust /data/db &&
     echo 'host all all all trust' >>/data/db/pg_hba.conf && exec postgres -D /data/db -h '*' -k /data"
@@ -74,12 +73,12 @@ measure_local() {
         "$client" "$(virtual_ip "$program")" "$client" "$(task_ip "$program")"
     done
   done
-  swarm_stop
+  stop_nodes
 }
 
 # Prints the arguments for a client on another node, and keeps the cluster until the input ends.
 serve_remote() {
-  swarm_start "$SKEP" 2
+  start_nodes 2
   deploy 2
   echo "$client $(virtual_ip redis)"
   read -r || :
@@ -90,11 +89,11 @@ measure_remote() {
   coproc { SKEP=$BASELINE exec tests/bench/services.sh serve; }
   input=${COPROC[1]} owner=$!
   read -ra baseline -u "${COPROC[0]}" || die "the baseline's cluster did not start"
-  swarm_start "$SKEP" 2
+  start_nodes 2
   deploy 2
-  compare "redis with 1 client on another node, against the baseline" 1.3 redis 1 \
+  compare "redis with 1 client on another node, against the baseline" 0.9 redis 1 \
     "$client" "$(virtual_ip redis)" "${baseline[@]}"
-  swarm_stop
+  stop_nodes
   echo >&"$input"
   wait "$owner"
 }

@@ -9,10 +9,12 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
 # shellcheck source=tests/lib/node.sh
 . "$top/tests/lib/node.sh"
+. "$top/tests/lib/budgets.sh"
+. "$top/tests/long/lib/install.sh"
 rounds=${1:-30}
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
-[ -n "${DOCKER_CLIENT:-}" ] || need_docker_client
+[ -n "${DOCKER_CLIENT:-}" ] || need_docker_version 29
 [[ $("$DOCKER_CLIENT" stack --help) == *'  config  '* ]] ||
   die "$DOCKER_CLIENT has no 'stack config'; set DOCKER_CLIENT to Docker's CLI 23 or later"
 work=$(mktemp -d)
@@ -67,20 +69,19 @@ measure() {
   printf '%d.%03d\n' $((micros / 1000)) $((micros % 1000)) >>"$1"
 }
 
-declare -A median
-echo "rounds $rounds (milliseconds)"
+# Prints the ratios of the lines of two files.
+ratios() { paste "$work/$1" "$work/$2" | awk '{ print $1 / $2 }'; }
+
+declare -A speedups=([20]=5 [200]=4)
 for services in 20 200; do
   generate "$services" >"$work/$services.yml"
   for _ in $(seq "$rounds"); do
     measure "$work/skep.$services" "$skep" "$services"
     measure "$work/docker.$services" "$DOCKER_CLIENT" "$services"
   done
-  read -r ours _ < <(percentiles <"$work/skep.$services")
-  read -r theirs _ < <(percentiles <"$work/docker.$services")
-  median[$services]=$ours
-  awk -v n="$services" -v a="$ours" -v b="$theirs" 'BEGIN {
-    printf "  %3d services: skep p50 %.1f   docker p50 %.1f   %.1f times as fast (target: at least 5)\n",
-      n, a, b, b / a }'
+  mapfile -t samples < <(ratios {docker,skep}."$services")
+  at_least "$services services, time of Docker / skep" "${speedups[$services]}" "${samples[@]}"
 done
-awk -v a="${median[20]}" -v b="${median[200]}" 'BEGIN {
-  printf "  200 services take %.1f times as long as 20 (target: at most 12)\n", b / a }'
+mapfile -t samples < <(ratios skep.{200,20})
+at_most "time of 200 services / 20" 12 "${samples[@]}"
+enforce_budgets

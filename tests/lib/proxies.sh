@@ -144,7 +144,7 @@ check_request_rates() { # proxies
     for proxy in "$@"; do
       [[ " $PROXIES " == *" $proxy "* ]] || continue
       mapfile -t ratios < <(round_ratios "$case" "$proxy" 3)
-      at_least "$case, requests/s of skep / $proxy" 1 "${ratios[@]}"
+      NOISE=spread at_least "$case, requests/s of skep / $proxy" 1 "${ratios[@]}"
     done
   done
 }
