@@ -1,22 +1,21 @@
 #!/usr/bin/env bash
-# Runs the checks that are too slow for tests/run.sh, one stage at a time. Each stage writes a dated
-# result file to target/long/.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh guides hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
+# Runs the checks that are too slow for tests/run.sh, one stage at a time, and continues after a failure.
+#   usage: sudo tests/long.sh [--resume] STAGE…|all
+# --resume leaves out the stages that passed last time. Without arguments, the script lists the stages.
+# Logs and results go to target/long/.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-stages=(sim properties fuzz sabotage kills faults timing mesh postgres standby stack compose clients dashboard ssh guides hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
-[ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
-[ "$1" != all ] || set -- "${stages[@]}"
-need_root tests/long.sh
-need_rust
-mkdir -p target/long
-requested=("$@")
-begin_stages target/long/stages.txt
-trap 'print_summary "${requested[@]}"; give_back' EXIT
+# Each stage with its usual minutes on two cores, without the first build of skep.
+stages=(sim:30 properties:10 fuzz:25 sabotage:15 sweeps:20 kills:15 faults:25 timing:40 mesh:5 postgres:25
+  standby:25 stack:3 compose:15 builders:3 clients:10 dashboard:3 ssh:2 guides:10 hosts:3 upgrade:25 systemd:1
+  bench:155 soak:25 install:15 release:45 again:25 hybrid:5 deny:5 advisories:1 clone:20 vm:60)
+benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election proposals
+  schedule swarm scale floating_ip update probe transfer standby pull stack_config)
+stage_results=target/long/stages.txt
 
 # Runs SEEDS seeds of each of the twelve scenarios, from SEED_START. The default takes 50 CPU minutes.
 stage_sim() { SEEDS=${SEEDS:-1000} cargo test --profile sim --quiet --test sim; }
@@ -39,6 +38,9 @@ stage_fuzz() { tests/long/fuzz/run.sh; }
 
 # Plants known bugs one at a time, and checks that the simulation finds each.
 stage_sabotage() { tests/long/sabotage/run.sh; }
+
+# Every case of the sweeps, of which the gate runs a sample.
+stage_sweeps() { SOAK=1 tests/run.sh units integration serial; }
 
 # The kill loops of the integration tests, ROUNDS times with other seeds.
 stage_kills() {
@@ -87,6 +89,9 @@ stage_stack() { tests/long/stack/run.sh; }
 
 # The same projects under Docker Compose and under `skep compose`. Its timing needs an idle machine.
 stage_compose() { tests/long/compose/run.sh; }
+
+# `build:` with a current Docker Engine and buildx, on both image stores.
+stage_builders() { tests/long/builders/run.sh; }
 
 # skep's and Docker's clients through a real sshd.
 stage_ssh() { tests/long/ssh/run.sh; }
@@ -138,23 +143,24 @@ static_binary() {
   install -D "$1"/dist/skep-*-"$(uname -m)" "$top/target/long/$2/skep" && echo "$top/target/long/$2/skep"
 }
 
-# Every benchmark, against its peer or release 0.6.0. SKEP and BASELINE name binaries that are already built.
-stage_bench() {
-  local name failed=()
-  if [ -z "${BASELINE:-}" ]; then
+# Runs one benchmark, against its peer or release 0.6.0. SKEP and BASELINE name binaries that are already built.
+run_benchmark() {
+  if [ "$1" = reboot ]; then
+    TIME_BUDGETS=1 cargo_test --quiet --release --test it -- --nocapture after_a_reboot
+    return
+  fi
+  if [[ -z ${BASELINE:-} && $1 = @(services|swarm) ]]; then
     mkdir -p target/released/static
     git archive c287b62e | tar -x -C target/released/static
     BASELINE=$(static_binary target/released/static baseline)
   fi
   SKEP=${SKEP:-$(static_binary . current)}
   export SKEP BASELINE
-  TIME_BUDGETS=1 cargo_test --quiet --release --test it -- --nocapture after_a_reboot || failed+=(after_a_reboot)
-  for name in create deploy restart_loop footprint observe proxy mesh services chapter election proposals schedule \
-    swarm scale floating_ip update probe transfer standby pull; do
-    "tests/bench/$name.sh" || failed+=("$name")
-  done
-  [ ${#failed[@]} = 0 ] || die "these benchmarks failed: ${failed[*]}"
+  "tests/bench/$1.sh"
 }
+
+# Each benchmark is a stage, so that --resume repeats only those that missed a budget.
+for name in "${benchmarks[@]}"; do eval "stage_bench-$name() { run_benchmark $name; }"; done
 
 # Twenty minutes of starting and stopping containers.
 stage_soak() { tests/bench/soak.sh; }
@@ -162,8 +168,11 @@ stage_soak() { tests/bench/soak.sh; }
 # The Debian package, the install script and `cargo install --git`.
 stage_install() { tests/long/install/run.sh; }
 
-# Builds the release files for every architecture.
-stage_release() { tests/release.sh; }
+# Builds and runs the release files for every architecture.
+stage_release() {
+  tests/release.sh
+  tests/release/native.sh
+}
 
 # Checks that a clean build in another directory gives the same bytes.
 stage_again() {
@@ -200,21 +209,48 @@ stage_advisories() {
   cargo_deny check advisories
 }
 
-# What a change must pass, on a fresh clone with an empty target folder.
-stage_clone() {
-  local clone
-  clone=$(mktemp -d "${TMPDIR:-/tmp}/skep clone.XXXXXX")
-  git clone --quiet . "$clone"
-  (cd "$clone" && tests/run.sh)
-  rm -rf "$clone"
+# The demo and the gate from a fresh clone, on a just booted machine with systemd, Docker and skep.
+stage_clone() { tests/long/clone/run.sh; }
+
+list_stages() {
+  local entry name
+  echo "usage: sudo tests/long.sh [--resume] STAGE…|all"
+  printf '\n%7s  %-18s %s\n' MINUTES STAGE 'LAST RESULT'
+  for entry in "${stages[@]}"; do
+    if [ "${entry%:*}" = bench ]; then
+      printf '%7s  bench, which is:\n' "${entry#*:}"
+      for name in "${benchmarks[@]}"; do printf '%7s  %s\n' '' "$(result_of "bench-$name")"; done
+    else
+      printf '%7s  %s\n' "${entry#*:}" "$(result_of "${entry%:*}")"
+    fi
+  done
 }
 
-for stage in "$@"; do
-  declare -F "stage_$stage" >/dev/null || die "no stage '$stage'; there are: ${stages[*]} all"
-  result=target/long/$(date -u +%Y-%m-%dT%H%M)-$stage.txt
-  say "result: $result"
-  {
-    printf 'skep %s, %s, %s\n' "$(git describe --always --dirty)" "$(date -u +%FT%TZ)" "$(uname -srm)"
-    run_stage "$stage" 2>&1
-  } | tee "$result"
-done
+# Adds the stages that the arguments name to $requested, and sets $resume.
+parse_arguments() {
+  local argument
+  for argument; do
+    case $argument in
+    -h | --help) list_stages && exit ;;
+    --resume) resume=1 ;;
+    all) parse_arguments "${stages[@]%:*}" ;;
+    bench) parse_arguments "${benchmarks[@]/#/bench-}" ;;
+    *)
+      declare -F "stage_$argument" >/dev/null || die "no stage '$argument': run tests/long.sh for a list"
+      requested+=("$argument")
+      ;;
+    esac
+  done
+}
+
+requested=() resume=
+parse_arguments "${@:---help}"
+[ ${#requested[@]} != 0 ] || die "name the stages to resume, as in: tests/long.sh --resume all"
+need_root tests/long.sh
+need_rust
+mkdir -p target/long
+stage_commit=$(git describe --always --dirty)
+trap 'print_summary "${requested[@]}"; give_back' EXIT
+trap 'exit 130' INT
+run_stages "${requested[@]}"
+none_failed "${requested[@]}"

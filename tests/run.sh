@@ -8,7 +8,7 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-all=(format shell javascript build lints simulation layout units integration serial systemd leftovers)
+all=(format shell javascript build lints simulation layout units integration serial systemd harness)
 # These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
 background=(shell javascript lints simulation)
 out=target/gate
@@ -41,13 +41,16 @@ stage_build() {
   test_binaries --test it >"$out/it.path"
 }
 
-stage_layout() { run_tests "$(<"$out/tidy.path")"; }
+stage_layout() {
+  run_tests "$(<"$out/tidy.path")"
+  sha256sum --quiet --check tests/data/released/SHA256SUMS || die "a file of a released format has changed: restore it"
+}
 
 stage_units() {
   local binary binaries
   mapfile -t binaries <"$out/units.path"
   [[ ${binaries[*]} = */deps/skep_core-* ]] || die "cargo did not build the unit tests of skep-core"
-  for binary in "${binaries[@]}"; do run_tests "$binary"; done
+  for binary in "${binaries[@]}"; do run_tests tests/lib/isolate.sh "$binary"; done
 }
 
 stage_shell() {
@@ -84,21 +87,7 @@ stage_serial() {
 
 stage_systemd() { tests/systemd.sh "$(built_skep debug)"; }
 
-kernel_objects() {
-  {
-    awk '{ print "mount " $2 }' /proc/mounts
-    ip netns list | sed 's/^/netns /'
-    ip -o link | sed 's/^[0-9]*: \([^:@]*\).*/link \1/'
-    nft list tables | sed 's/^/nft /'
-    find /sys/fs/cgroup -ignore_readdir_race -type d -name 'skep-*' -prune | sed 's/^/cgroup /'
-  } | sort
-}
-
-stage_leftovers() {
-  local new
-  new=$(kernel_objects | comm -13 "$out/kernel-objects.txt" -)
-  [ -z "$new" ] || die "the tests left these behind:"$'\n'"$new"
-}
+stage_harness() { tests/lib/self-test.sh; }
 
 declare -A running=()
 
@@ -108,6 +97,7 @@ start_in_background() {
   (
     renice -n 19 -p "$BASHPID" >/dev/null
     run_stage "$1"
+    none_failed "$1"
   ) </dev/null >"$out/$1.log" 2>&1 &
   running[$1]=$!
   set +m
@@ -140,18 +130,14 @@ for name; do
 done
 
 need_root tests/run.sh
-need_test_tools
-need_packages shellcheck:shellcheck pyflakes3:pyflakes3 mypy:mypy
-need_rust
-need_node_modules
+need_gate_tools
 
 mapfile -t serial < <(grep '^[a-z]' tests/it/serial.txt)
 rm -rf "$out"
 mkdir -p "$out"
 touch "$out/tests.log"
-begin_stages "$out/stages.txt"
+stage_results=$out/stages.txt
 trap finish EXIT
-kernel_objects >"$out/kernel-objects.txt"
 
 for name in "${all[@]}"; do
   [[ $requested = *" $name "* ]] || continue
@@ -159,6 +145,7 @@ for name in "${all[@]}"; do
     start_in_background "$name"
   else
     run_stage "$name"
+    none_failed "$name"
   fi
 done
 wait_for_background

@@ -124,7 +124,7 @@ disk() {
   install -m 755 "$bin" "$root/usr/local/bin/skep"
   install -m 755 tests/vm/guest.sh "$root/usr/local/bin/vmtest"
   install -m 755 -D -t "$root/usr/local/lib/vmtest" tests/vm/*
-  cp --parents tests/systemd.sh tests/lib/{sandbox,tools}.sh "$root/usr/local/lib/vmtest"
+  cp --parents tests/systemd.sh tests/lib/{cgroups,isolate,sandbox,self-test,stages,tools}.sh "$root/usr/local/lib/vmtest"
   install -m 755 "$machine/root/bin/busybox" "$root/usr/local/bin/busybox"
   printf '%s\n' '/dev/vda / ext4 rw,noatime 0 1' >"$root/etc/fstab"
   echo vm >"$root/etc/hostname"

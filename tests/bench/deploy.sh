@@ -62,14 +62,7 @@ print(own, children * 1000 // os.sysconf("SC_CLK_TCK"))
 PYTHON
 }
 
-# Waits until the command succeeds.
-wait_for() {
-  local deadline=$((SECONDS + 300))
-  until "$@"; do
-    [ $SECONDS -lt $deadline ] || die "timed out: $*"
-    sleep 0.02
-  done
-}
+export WAIT_SECONDS=300 POLL_SECONDS=0.02
 
 has_running_tasks() { [ "$(api /tasks | jq 'map(select(.Status.State == "running")) | length')" = "$1" ]; }
 has_no_tasks() { [ "$(api /tasks)" = '[]' ]; }
@@ -82,14 +75,14 @@ deploy() { "$skep" stack deploy --detach=true --resolve-image never -c "$node_di
 # a sign that is free.
 create() {
   deploy "$1"
-  wait_for has_started_containers $(($1 / 3))
-  wait_for has_running_tasks $(($1 / 3))
+  wait_for "containers" has_started_containers $(($1 / 3))
+  wait_for "tasks" has_running_tasks $(($1 / 3))
 }
 
 remove() {
   "$skep" stack rm bench >/dev/null
-  wait_for has_no_task_directories
-  wait_for has_no_tasks
+  wait_for "the removal" has_no_task_directories
+  wait_for "the removal" has_no_tasks
 }
 
 # Runs an operation on the stack with $2 services. Appends the milliseconds of wall time, of the

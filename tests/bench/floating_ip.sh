@@ -9,26 +9,16 @@
 # cuts one holder at a random time, alternating between the two addresses. A client starts a request
 # every 20 ms, and the time runs from the cut to the first response to a later request.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/long/lib/images.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../long/lib/nodes.sh"
 
 BUDGET_MS=3000
 declare -A addresses=([skep]=10.9.1.50 [keepalived]=10.9.1.60)
 keepalived_pids=()
 
-need_root "$0"
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq python3:python3-minimal \
-  pgrep:procps keepalived:keepalived
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  SKEP=$(release_binary)
-fi
-
-in_router() { nsenter "--net=/run/netns/${swarm_ns}b" "$@"; }
+need_packages python3:python3-minimal keepalived:keepalived
+need_skep release
+isolate "$@"
 
 # Starts keepalived on a node, with a private /run for its PID files.
 keepalived_start() {
@@ -58,12 +48,9 @@ keepalived_kill() {
   keepalived_pids[$1]=
 }
 
-clean_up() {
-  local status=$? n
-  set +e
+stop_services() {
+  local n
   for n in 1 2 3; do keepalived_kill "$n"; done
-  boards_stop
-  exit $status
 }
 
 # Prints the node that has an address. Fails unless there is exactly one.
@@ -79,14 +66,14 @@ is_settled() {
   local address
   [ "$(on 1 service ls --format '{{.Replicas}}')" = 3/3 ] || return 1
   for address in "${addresses[@]}"; do
-    holder_of "$address" && in_router curl -sf -m 1 "http://$address/" || return 1
+    holder_of "$address" && on_switch curl -sf -m 1 "http://$address/" || return 1
   done
 }
 
 # Disconnects a node, and prints the milliseconds until the address serves a new request.
 #   usage: cut_and_measure NODE ADDRESS
 cut_and_measure() {
-  in_router python3 - "p$1" "$2" <<'PYTHON'
+  on_switch python3 - "p$1" "$2" <<'PYTHON'
 import random
 import socket
 import subprocess
@@ -127,10 +114,9 @@ PYTHON
 # Prints the median and the maximum of a peer's rounds.
 summary() { jq -rs 'sort | "\(.[length / 2 | floor]) \(max)"' "$swarm_dir/$1.ms"; }
 
-swarm_start "$SKEP" 3
-trap clean_up EXIT
-in_router ip link set br0 address 02:00:0a:09:01:fe
-in_router ip addr add 10.9.1.254/24 dev br0
+start_nodes 3
+on_switch ip link set br0 address 02:00:0a:09:01:fe
+on_switch ip addr add 10.9.1.254/24 dev br0
 swarm_init worker worker
 on 1 service create --quiet --name web --mode global --publish 80:80 skep/hello >/dev/null
 on 1 update --floating-ip "${addresses[skep]}" >/dev/null

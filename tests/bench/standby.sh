@@ -16,22 +16,15 @@
 #   LONG_PAUSE=20s           --max-pause of a second run, if rounds do not finish in the first
 set -euo pipefail
 shopt -s inherit_errexit
-script=$(realpath "$0")
-top=${script%/tests/*}
-cd "$top"
-. tests/lib/tools.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../long/lib/nodes.sh"
 . tests/lib/node.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
 . tests/long/lib/disks.sh
-. tests/long/lib/images.sh
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  SKEP=$(release_binary)
-fi
+need_skep release
 . tests/long/lib/postgres.sh
 . tests/long/lib/standby.sh
 need_packages rsync:rsync
+isolate "$@"
 export LC_ALL=C PGUSER=postgres PATH=$postgres/bin:$PATH
 
 helper=tests/bench/standby.py
@@ -52,16 +45,11 @@ stop_background() {
 stop_cluster() {
   set +e
   stop_background
-  disks_stop
+  stop_nodes
   set -e
 }
 
-abort() {
-  tail -v -n 15 "$swarm_dir"/*/log >&2
-  on 1 volume standby ls >&2 || :
-  stop_cluster
-  exit 1
-}
+print_diagnostics() { on 1 volume standby ls; }
 
 # Runs skep on the manager, with enough time for a large copy. Prints its output only if it fails.
 run() {
@@ -93,8 +81,7 @@ report() {
 start_cluster() {
   local n create=(service create --no-resolve-image --constraint node.role==worker --mount "src=data,dst=$pgdata")
   holder=2 standby=3
-  swarm_start "$SKEP" 3
-  trap abort EXIT
+  start_nodes 3
   for n in 2 3; do
     disk_create "$n" "$((4 * size + files / 50 + 8000))M" -N $((3 * files + 50000))
     losetup --direct-io=on "$(disk_of "$n")"

@@ -1,7 +1,7 @@
 //! End-to-end tests of the API socket in tasks.
 //!
-//! The daemon runs in a mount namespace with an empty `/run` and `/etc/systemd`, so it never sees a
-//! Docker engine of the test machine. The client in the containers is the static skep binary.
+//! The daemon runs in a mount namespace with an empty `/run` and `/etc/systemd`, where a test can
+//! imitate a Docker engine. The client in the containers is the static skep binary.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};

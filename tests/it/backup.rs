@@ -127,10 +127,7 @@ fn a_released_backup_restores_after_an_interrupted_attempt() {
 fn a_daemon_that_restore_starts_does_not_inherit_the_passphrase() {
     let mut node = Node::start();
     node.stop_daemon();
-    // With systemd visible, the command would install a unit on the host.
-    let script = "set -e; [ ! -d /run/systemd ] || mount -t tmpfs none /run/systemd; exec \"$@\"";
-    let mut restore = node.command("unshare");
-    restore.args(["--mount", "sh", "-c", script, "sh", SKEP]);
+    let mut restore = node.command(SKEP);
     restore.arg("restore").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(RELEASED));
     restore.args(["--advertise-addr", "127.0.0.1", "--data-root"]).arg(node.data_root());
     restore.arg("--exec-root").arg(node.exec_root());

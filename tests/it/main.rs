@@ -34,6 +34,7 @@ mod health;
 mod host_settings;
 mod images;
 mod install;
+mod isolation;
 mod lists;
 mod metrics;
 mod net;

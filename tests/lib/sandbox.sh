@@ -3,51 +3,19 @@
 #   usage: sudo tests/lib/sandbox.sh FOLDER SCRIPT [WORD…]
 #
 # systemd is PID 1 of new namespaces that have only a loopback interface. The root file system is an overlay
-# whose writes go to memory. SCRIPT runs in a copy of FOLDER, with SKEP_SANDBOX=1.
+# whose writes go to memory; only /var/tmp is on a disk. SCRIPT runs in a copy of FOLDER, with SKEP_SANDBOX=1,
+# for at most SANDBOX_SECONDS (default 600).
 # The sandbox sees only its own subtree of each cgroup hierarchy, on cgroup v1, hybrid and v2.
 set -euo pipefail
 # shellcheck source=/dev/null
 . "$(dirname "$0")/tools.sh"
+# shellcheck source=tests/lib/cgroups.sh
+. "$(dirname "$0")/cgroups.sh"
 
-# Prints this process's cgroup in the v1 hierarchy that has these mount options.
-own_v1_cgroup() {
-  awk -F: -v options=",$1," '$2 != "" && index(options, "," $2 ",") { print $3 }' /proc/self/cgroup
-}
-
-# Creates the sandbox's cgroup in each hierarchy, and appends "MOUNT_POINT CGROUP" to $work/cgroups.
-create_cgroups() {
-  local hierarchy type options parent cgroup file
-  while read -r hierarchy type options; do
-    # On v2 only the root may have both processes and children with controllers.
-    parent=$hierarchy
-    [ "$type" = cgroup2 ] || parent+=$(own_v1_cgroup "$options")
-    cgroup=$parent/skep-sandbox-$$
-    mkdir "$cgroup"
-    echo "$hierarchy $cgroup" >>"$work/cgroups"
-    # A v1 cpuset accepts no process until it has CPUs and memory nodes.
-    if [ "$type" = cgroup ] && [ -e "$cgroup/cpuset.cpus" ]; then
-      for file in cpuset.cpus cpuset.mems; do cat "$parent/$file" >"$cgroup/$file"; done
-    fi
-  done < <(awk '$2 ~ "^/sys/fs/cgroup" && $3 ~ /^cgroup2?$/ { print $2, $3, $4 }' /proc/mounts)
-}
-
-clean_up() {
-  local cgroup
-  while read -r _ cgroup; do find "$cgroup" -depth -type d -exec rmdir {} +; done <"$work/cgroups"
-  rm -rf "$work"
-}
-
-# enter_cgroups WORK ROOT: moves this process into the sandbox's cgroups, and mounts each as its hierarchy.
-enter_cgroups() {
-  local hierarchy cgroup
-  mount -t tmpfs -o mode=755 tmpfs "$2/sys/fs/cgroup"
-  # Links such as cpu -> cpu,cpuacct.
-  find /sys/fs/cgroup -maxdepth 1 -type l -exec cp -P -t "$2/sys/fs/cgroup" {} +
-  while read -r hierarchy cgroup; do
-    echo 0 >"$cgroup/cgroup.procs"
-    mkdir -p "$2$hierarchy"
-    mount --bind "$cgroup" "$2$hierarchy"
-  done <"$1/cgroups"
+# Removes skep's package from a root file system, without running the package's scripts.
+remove_package() {
+  rm -f "$1"/var/lib/dpkg/info/skep.p*
+  chroot "$1" dpkg --no-triggers --purge skep >/dev/null
 }
 
 # boot WORK FOLDER SCRIPT [WORD…]: builds the root file system and executes systemd.
@@ -57,8 +25,10 @@ boot() {
   mount -t tmpfs -o size=2G tmpfs "$mnt"
   mkdir "$mnt"/{upper,layer,root,proc}
   mount -t overlay -o "lowerdir=/,upperdir=$mnt/upper,workdir=$mnt/layer" overlay "$root"
-  # This hides the host's daemon settings. Only the overlay changes.
-  rm -rf "${root:?}/etc/skep"
+  # This hides the host's skep, with its settings and units. Only the overlay changes.
+  ! chroot "$root" dpkg --status skep >/dev/null 2>&1 || remove_package "$root"
+  rm -rf "${root:?}"/etc/{docker,skep,systemd/system} "$root"/usr/{,local/}bin/skep*
+  mkdir "$root/etc/systemd/system"
   # Only the sysctls of the network namespace are writable.
   mount -t proc proc "$root/proc"
   mount -t proc proc "$mnt/proc"
@@ -67,11 +37,10 @@ boot() {
   mount --bind "$mnt/proc/sys/net" "$root/proc/sys/net"
   # Not recursive: with securityfs, skep would replace and unload the host's AppArmor profile.
   mount --bind /sys "$root/sys"
-  enter_cgroups "$work" "$root"
+  enter_cgroups "$work/cgroups" "$root"
   mount -t tmpfs tmpfs "$root/dev"
-  for device in null zero full random urandom tty; do
-    touch "$root/dev/$device"
-    mount --bind "/dev/$device" "$root/dev/$device"
+  for device in /dev/{null,zero,full,random,urandom,tty,fuse,net/tun,loop*}; do
+    [ ! -e "$device" ] || cp -a --parents "$device" "$root"
   done
   mkdir "$root/dev/pts"
   mount -t devpts -o newinstance devpts "$root/dev/pts"
@@ -80,8 +49,9 @@ boot() {
   mkdir -p "$root/var/lib/skep"
   for folder in "$root"/{run,var/lib/skep}; do mount -t tmpfs -o mode=755 tmpfs "$folder"; done
   mount -t tmpfs tmpfs "$root/tmp"
+  mount --bind "$work/disk" "$root/var/tmp"
   # Hide the units that the host starts at boot.
-  for folder in "$root"/{lib,etc}/systemd/system/*.wants "$root/lib/systemd/system-generators"; do
+  for folder in "$root"/lib/systemd/system/*.wants "$root/lib/systemd/system-generators"; do
     [ ! -d "$folder" ] || mount -t tmpfs tmpfs "$folder"
   done
   cp -r "$2" "$root/tmp/files"
@@ -91,6 +61,7 @@ SuccessAction=exit
 FailureAction=exit
 [Service]
 Type=oneshot
+IgnoreSIGPIPE=no
 Environment=SKEP_SANDBOX=1 HOME=/root
 WorkingDirectory=/tmp/files
 ExecStart=/bin/bash ${*:3}
@@ -110,13 +81,16 @@ EOF
 
 [ "$1" != --boot ] || boot "${@:2}"
 need_packages /lib/systemd/systemd:systemd ip:iproute2
-work=$(mktemp -d "${TMPDIR:-/tmp}/skepsandbox.XXXXXX")
+work=$(mktemp -d /var/tmp/skepsandbox.XXXXXX)
 touch "$work/cgroups"
-trap clean_up EXIT
+trap 'remove_cgroups "$work/cgroups"; rm -rf --one-file-system "$work"' EXIT
 mkdir "$work"/{mnt,result}
-create_cgroups
+mkdir -m 1777 "$work/disk"
+create_cgroups "$work/cgroups"
 status=0
-timeout --kill-after=5 600 unshare --mount --pid --fork --net --uts --ipc --kill-child=KILL \
-  bash "$0" --boot "$work" "$@" || status=$?
-cat "$work/result/output"
+touch "$work/result/output"
+timeout --kill-after=5 "${SANDBOX_SECONDS:-600}" unshare --mount --pid --fork --net --uts --ipc --kill-child=KILL \
+  bash "$0" --boot "$work" "$@" &
+tail --pid=$! --sleep-interval=0.2 -n +1 -f "$work/result/output"
+wait $! || status=$?
 [ -e "$work/result/passed" ] || die "${*:2} failed in the sandbox (exit status $status)"

@@ -6,6 +6,7 @@
 #   need_docker_client                Debian's docker client, unpacked below target/, never installed
 #   need_docker_proxy                 the same for docker-proxy
 #   need_test_tools                   the programs that the unit and integration tests run
+#   need_gate_tools                   those, a toolchain and the linters
 #   need_node_modules                 the npm packages of tests/long/dashboard/package-lock.json, below target/
 #   need_actionlint                   actionlint, below target/; ends the stage as not run if it is unavailable
 #   give_back                         what was built belongs to who called sudo: their own builds go on there
@@ -24,16 +25,18 @@ not_run() {
   exit "$NOT_RUN"
 }
 
-# Waits for a command to succeed, by default up to a minute.
-#   usage: [WAIT_SECONDS=N] [POLL_SECONDS=N] wait_for DESCRIPTION COMMAND…
-wait_for() {
-  local description=$1 deadline=$((SECONDS + ${WAIT_SECONDS:-60}))
-  shift
+# Repeats a command until it succeeds. Fails after a minute by default.
+#   usage: [WAIT_SECONDS=N] [POLL_SECONDS=N] poll COMMAND…
+poll() {
+  local deadline=$((SECONDS + ${WAIT_SECONDS:-60}))
   until "$@" >/dev/null 2>&1; do
-    [ $SECONDS -lt $deadline ] || die "timed out waiting for $description"
+    [ $SECONDS -lt $deadline ] || return 1
     sleep "${POLL_SECONDS:-0.2}"
   done
 }
+
+# usage: wait_for DESCRIPTION COMMAND…
+wait_for() { poll "${@:2}" || die "timed out waiting for $1"; }
 
 need_root() {
   [ "$(id -u)" = 0 ] || die "$1 needs root: containers, namespaces and nft do. Run: sudo $1"
@@ -56,6 +59,8 @@ apt_lists() {
   apt_updated=1
 }
 
+enabled_units() { [ ! -d /etc/systemd/system ] || find /etc/systemd/system -type l | sort; }
+
 apt_get() {
   apt_lists
   say "installing: $*"
@@ -66,8 +71,11 @@ apt_get() {
     chmod +x "$policy"
     mine=1
   fi
-  local status=0
+  local status=0 enabled
+  enabled=$(enabled_units)
   DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends "$@" >/dev/null || status=$?
+  # Otherwise nginx, the registry and others would listen on this machine after its next boot.
+  enabled_units | comm -13 <(echo "$enabled") - | xargs -r -d '\n' rm
   [ -z "$mine" ] || rm -f "$policy"
   [ "$status" = 0 ] || die "could not install: $*"
 }
@@ -150,9 +158,16 @@ need_test_tools() {
     docker-registry:docker-registry openssl:openssl nginx:nginx-light \
     dnsmasq:dnsmasq-base openvpn:openvpn \
     dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
-    iptables-legacy:iptables bsdtar:libarchive-tools zstd:zstd
+    iptables-legacy:iptables bsdtar:libarchive-tools zstd:zstd ps:procps python3:python3
   [ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata
   need_docker_client
+}
+
+need_gate_tools() {
+  need_test_tools
+  need_packages shellcheck:shellcheck pyflakes3:pyflakes3 mypy:mypy strip:binutils /lib/systemd/systemd:systemd
+  need_rust
+  need_node_modules
 }
 
 # Sets NODE_MODULES. Installs again when the lock file has changed.

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs in the virtual machine of `tests/vm.sh --systemd`. Runs tests/systemd.sh on cgroup v2, and checks
-# that its sandbox does not change the host, which runs a skep service of its own.
+# that neither its sandbox nor tests/lib/isolate.sh changes the host, which runs a skep service of its own.
 set -eu
 shopt -s inherit_errexit
 # shellcheck source=tests/vm/lib.sh
@@ -21,6 +21,10 @@ contains "the host has skep's AppArmor profile" '^skep-default ' "$(cat /tmp/bef
 
 /usr/local/lib/vmtest/tests/systemd.sh /usr/local/bin/skep
 echo "VMTEST tests/systemd.sh passed"
+/usr/local/lib/vmtest/tests/lib/self-test.sh
+/usr/local/lib/vmtest/tests/lib/isolate.sh sh -ec 'cp /usr/local/bin/skep ~ && cd && ./skep init --advertise-addr 127.0.0.1
+  ./skep service create -q --limit-memory 64M --limit-cpu 0.5 skep/hello && ./skep uninstall --force'
+echo "VMTEST a node runs in tests/lib/isolate.sh"
 
 host_state >/tmp/after
 diff /tmp/before /tmp/after

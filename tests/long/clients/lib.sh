@@ -3,9 +3,6 @@
 
 host_of() { echo "unix://$swarm_dir/$1/exec/skep.sock"; }
 
-# Runs a command in the network of the switch, which reaches all nodes and nothing else.
-on_switch() { nsenter "--net=/run/netns/${swarm_ns}b" "$@"; }
-
 # Runs $DOCKER_CLIENT against a node.   usage: docker_on NODE WORD…
 docker_on() { timeout 120 "$DOCKER_CLIENT" -H "$(host_of "$1")" "${@:2}"; }
 
@@ -30,11 +27,7 @@ expect_error() {
 }
 
 # Waits up to a minute for a matching output.   usage: eventually PATTERN COMMAND…
-eventually() {
-  local deadline=$((SECONDS + 60))
-  until prints "$@" || [ $SECONDS -ge $deadline ]; do sleep 0.2; done
-  [ $SECONDS -lt $deadline ] || expect "$@"
-}
+eventually() { poll prints "$@" || expect "$@"; }
 
 # Packs the directory images/NAME as the image NAME:1.   usage: pack NAME CONFIG_JSON
 pack() { pack_image "$swarm_dir/images/$1" "$1:1" "$2" "$(api_of 1 /version | jq -r .Arch)"; }

@@ -2,14 +2,13 @@
 # The checks of the Python SDK and of Ansible's community.docker.
 
 stage_sdk() {
-  need_pypi sdk docker
+  need_client sdk
   timeout 300 python tests/long/clients/sdk.py "$(host_of 1)" "$(host_of 2)"
 }
 
 # Ansible builds the cluster from nodes that are in no swarm.
 stage_ansible() {
-  need_pypi ansible ansible docker jsondiff
-  need_docker_version 28
+  need_client ansible
   swarm_reset
   expect 'changed=[1-9][0-9]* +unreachable=0 +failed=0' run_playbook
   eventually '^3/3.1/1.2/2$' on 1 service ls --format '{{.Replicas}}'

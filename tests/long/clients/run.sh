@@ -4,15 +4,10 @@
 #   usage: sudo tests/long/clients/run.sh [CHECK…]          SKEP names a binary.
 #   CHECK is one of: docker20 docker28 docker29 sdk prometheus traefik ansible skopeo
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/stages.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
 . tests/lib/registry.sh
-. tests/long/lib/images.sh
-. tests/long/lib/install.sh
 . tests/long/clients/lib.sh
 . tests/long/clients/docker_cli.sh
 . tests/long/clients/prometheus.sh
@@ -22,36 +17,38 @@ cd "$top"
 
 [ $# -gt 0 ] || set -- docker20 docker28 docker29 sdk prometheus traefik ansible skopeo
 for check; do declare -F "stage_$check" >/dev/null || die "no check '$check'; see the top of $0"; done
-need_root "$0"
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static pgrep:procps
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet
-  SKEP=$(built_skep debug)
-fi
+need_skep debug
+
+need_client() {
+  case $1 in
+  docker*) need_docker_version "${1#docker}" ;;
+  sdk) need_pypi sdk docker ;;
+  prometheus) need_prometheus ;;
+  traefik) need_conda traefik 'traefik>=3' traefik ;;
+  ansible) need_pypi ansible ansible docker jsondiff && need_docker_version 28 ;;
+  skopeo) need_registry ;;
+  esac
+}
+
+for check; do (need_client "$check") || say "$check will not run"; done
+isolate "$@"
 
 swarm_options=(--metrics-addr "0.0.0.0:$METRICS_PORT")
-swarm_start "$SKEP" 3
-trap 'set +e; boards_stop; give_back' EXIT
+start_nodes 3
 ip -n "${swarm_ns}b" addr add 10.9.1.100/24 dev br0
 ip -n "${swarm_ns}b" link set lo up
 swarm_init worker worker
 # A client that is given no socket still reaches only this cluster.
-unset DOCKER_API_VERSION DOCKER_CONTEXT DOCKER_TLS_VERIFY DOCKER_CERT_PATH
 DOCKER_HOST=$(host_of 1)
 export DOCKER_HOST DOCKER_CONFIG=$swarm_dir/docker
 pack_web_image
 
-begin_stages "$swarm_dir/results"
+stage_results=$swarm_dir/results
 for check; do
   remove_everything
-  # A failed check does not prevent the others.
-  set +e
-  (run_stage "$check")
-  status=$?
-  set -e
-  [ $status = 0 ] || print_diagnostics >&2 || :
+  run_stage "$check"
+  [ "$(outcome_of "$check")" != FAILED ] || print_diagnostics >&2 || :
 done
 print_summary "$@"
-! grep -q FAILED "$stage_results" || exit 1
+none_failed "$@"
 ! grep -q 'NOT RUN' "$stage_results" || not_run "some clients are not available"

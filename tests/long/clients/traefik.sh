@@ -2,8 +2,7 @@
 # Traefik reads the API through a mounted socket, which must outlive the daemon.
 
 stage_traefik() {
-  [ ! -e /var/run/docker.sock ] || not_run "/var/run/docker.sock exists, so Traefik would use that engine"
-  need_conda traefik 'traefik>=3' traefik
+  need_client traefik
   install -D "$tools/traefik/bin/traefik" "$swarm_dir/images/traefik/traefik"
   # Traefik needs the dynamic loader, but ldd does not list it.
   install_programs "$swarm_dir/images/traefik" /usr/bin/env

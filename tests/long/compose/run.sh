@@ -8,16 +8,11 @@
 #
 # `timing` alternates `up -d` of ten services for five rounds, and fails if skep is slower. A cold
 # `up` has the image but no container. The services publish no ports; with ports, an unchanged `up`
-# also asks each node for its warnings. The script needs an idle machine without Docker.
+# also asks each node for its warnings. The script needs an idle machine.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/registry.sh
-. tests/long/lib/images.sh
-. tests/long/lib/install.sh
 . tests/long/compose/engine.sh
 . tests/long/compose/images.sh
 . tests/long/compose/observe.sh
@@ -26,58 +21,37 @@ cd "$top"
 mapfile -t groups < <(basename -s .sh tests/long/compose/groups/*.sh && echo timing)
 [ $# -gt 0 ] || set -- "${groups[@]}"
 for group; do [[ " ${groups[*]} " = *" $group "* ]] || die "no group '$group'; there are: ${groups[*]}"; done
-need_root "$0"
-# skep would mount that engine's socket into the test's containers.
-[ ! -e /var/run/docker.sock ] || not_run "this machine has /var/run/docker.sock; use one without Docker"
-need_packages ip:iproute2 nft:nftables iptables:iptables runc:runc curl:curl jq:jq busybox:busybox-static \
-  pgrep:procps python3:python3 script:bsdutils
+need_packages iptables:iptables python3:python3 script:bsdutils
 need_registry
 need_engine
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet --release
-  SKEP=$(built_skep release)
-fi
-SKEP=$(realpath "$SKEP")
+need_skep release
+isolate "$@"
 
 results=$top/target/long/compose
 rm -rf "$results"
 mkdir -p "$results"
 export LC_ALL=C REGISTRY=10.9.1.100:5000
 export IMAGE=$REGISTRY/app:1
-unset "${!COMPOSE_@}" "${!DOCKER_@}" {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
-
-on_switch() { nsenter "--net=/run/netns/${swarm_ns}b" "$@"; }
 
 # Hides the project directories from the workers, so that a bind on the wrong node is empty.
-machine_start() {
+run_daemon() {
   mkdir -p "$swarm_dir/skep"
   # shellcheck disable=SC2016 # The inner shell expands its arguments.
-  nsenter "--net=/run/netns/$swarm_ns$1" unshare --uts --mount --propagation slave sh -ec '
-    hostname "$0"
-    [ "$0" = pi1 ] || mount -t tmpfs tmpfs "$1"
-    shift
-    exec "$@"' "pi$1" "$swarm_dir/skep" \
-    "$SKEP" daemon --data-root "$swarm_dir/$1/data" --exec-root "$swarm_dir/$1/exec" \
-    --insecure-registry "$REGISTRY" >>"$swarm_dir/$1/log" 2>&1 </dev/null &
-  swarm_pids[$1]=$!
-  wait_for "the daemon of pi$1" on "$1" version
+  exec_on "$1" unshare --mount --propagation slave sh -ec '
+    [ "$(hostname)" = pi1 ] || mount -t tmpfs tmpfs "$0"
+    exec "$@"' "$swarm_dir/skep" "$SKEP" "${@:2}"
 }
 
-clean_up() {
-  set +e
-  local n pid
-  for pid in "${side_pids[@]}"; do kill "$pid"; done
-  for n in 1 2 3; do cp "$swarm_dir/$n/log" "$results/pi$n.log"; done
-  engine_stop
-  registry_stop "$swarm_dir/registry"
-  boards_stop
-  give_back
+print_diagnostics() {
+  local n
+  for n in "${nodes[@]}"; do cp -v "$swarm_dir/$n/log" "$results/pi$n.log"; done
 }
+
+stop_services() { engine_stop; }
 
 side_pids=()
-swarm_start "$SKEP" 3
-trap clean_up EXIT
+swarm_options=(--insecure-registry "$REGISTRY")
+start_nodes 3
 export DOCKER_HOST=unix://$swarm_dir/engine/docker.sock DOCKER_CONFIG=$swarm_dir/client
 export SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock
 # The switch is the registry, a client on the LAN, the router, and a client behind the router.

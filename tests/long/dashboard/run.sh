@@ -4,25 +4,16 @@
 #   usage: sudo tests/long/dashboard/run.sh [mock|cluster]…    SKEP names a binary, CHROMIUM a browser.
 # shellcheck disable=SC2154 # swarm.sh sets the swarm_ variables.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
-. tests/long/lib/images.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 
-need_root "$0"
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static
 [ -n "${CHROMIUM:-}" ] || need_packages chromium:chromium
 need_node_modules
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet
-  SKEP=$(built_skep debug)
-fi
+need_skep debug
 CHROMIUM=${CHROMIUM:-$(command -v chromium)}
 export SKEP CHROMIUM SCREENSHOTS=$top/target/long/dashboard
 mkdir -p "$SCREENSHOTS"
+isolate "$@"
 
 load_image() {
   local root=$swarm_dir/${1//[\/:]/-} n
@@ -35,7 +26,7 @@ load_image() {
 check_listen_warning() {
   local output
   # In the switch's namespace, the port is reachable only from the test's own nodes.
-  output=$(nsenter "--net=/run/netns/${swarm_ns}b" timeout 2 "$SKEP" dashboard --listen 0.0.0.0 2>&1) || :
+  output=$(on_switch timeout 2 "$SKEP" dashboard --listen 0.0.0.0 2>&1) || :
   [[ $output = "WARNING: 0.0.0.0:7380 serves plain HTTP"*"http://$(hostname):7380/"* ]] ||
     die "--listen 0.0.0.0 printed: $output"
 }
@@ -44,14 +35,14 @@ test_mock() { node --test-reporter=spec tests/long/dashboard/mock.test.js; }
 
 test_cluster() {
   local image
-  swarm_start "$SKEP" 3
+  start_nodes 3
   check_listen_warning
   swarm_init manager manager
   for image in web:1 web:2 api:1 db:1; do load_image "shop/$image"; done
   echo hunter2 | on 1 secret create hunter2 - >/dev/null
   on 1 stack deploy --detach=false --resolve-image never -c tests/long/dashboard/compose.yaml shop >/dev/null
   SWARM_DIR=$swarm_dir SWITCH_NETNS=${swarm_ns}b node --test-reporter=spec tests/long/dashboard/cluster.test.js
-  swarm_stop
+  stop_nodes
 }
 
 [ $# -gt 0 ] || set -- mock cluster

@@ -7,13 +7,9 @@
 # guide. The machines have the guides' names and addresses, on a bridge without an uplink. Their
 # images come from a registry mirror on that bridge, and hold this machine's programs.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/registry.sh
-. tests/long/lib/nodes.sh
-. tests/long/lib/images.sh
-. tests/long/lib/install.sh
 . tests/long/guides/lib/blocks.sh
 . tests/long/guides/lib/machines.sh
 . tests/long/guides/lib/images.sh
@@ -37,32 +33,23 @@ substitute() {
   printf '%s\n' "$text"
 }
 
-if [ "${1:-}" != --in-namespace ]; then
-  [ $# -gt 0 ] || set -- "${guides[@]}"
-  for guide; do
-    [[ " ${guides[*]} " = *" $guide "* ]] || die "unknown guide '$guide': use one of ${guides[*]}"
-  done
-  need_root "$0"
-  need_packages ip:iproute2 nft:nftables runc:runc jq:jq busybox:busybox-static pgrep:procps sudo:sudo \
-    openssl:openssl dnsmasq:dnsmasq-base ssh:openssh-client sshd:openssh-server script:bsdutils \
-    strip:binutils nginx:nginx-light
-  need_registry
-  compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
-  for guide; do
-    case $guide in
-    https) need_packages caddy:caddy pebble:pebble && need_conda traefik 'traefik>=3' traefik ;;
-    offsite-backup) need_packages restic:restic cron:cron ;;
-    remote-deploy) need_packages buildah:buildah ;;
-    esac
-  done
-  if [ -z "${SKEP:-}" ]; then
-    need_rust
-    cargo build --quiet
-    SKEP=$(built_skep debug)
-  fi
-  SKEP=$(realpath "$SKEP") exec unshare --mount --net tests/long/guides/run.sh --in-namespace "$@"
-fi
-shift
+[ $# -gt 0 ] || set -- "${guides[@]}"
+for guide; do
+  [[ " ${guides[*]} " = *" $guide "* ]] || die "unknown guide '$guide': use one of ${guides[*]}"
+done
+need_packages sudo:sudo openssl:openssl dnsmasq:dnsmasq-base ssh:openssh-client sshd:openssh-server \
+  script:bsdutils strip:binutils nginx:nginx-light
+need_registry
+compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
+for guide; do
+  case $guide in
+  https) need_packages caddy:caddy pebble:pebble && need_conda traefik 'traefik>=3' traefik ;;
+  offsite-backup) need_packages restic:restic cron:cron ;;
+  remote-deploy) need_packages buildah:buildah ;;
+  esac
+done
+need_skep debug
+isolate "$@"
 
 clean_up() {
   local status=$?
@@ -75,7 +62,6 @@ clean_up() {
   stop_servers
   umount "$work/layers"
   rm -rf "$work"
-  give_back
   exit $status
 }
 

@@ -3,44 +3,26 @@
 # of node 1, with private copies of the directories that it writes.
 #   usage: sudo tests/long/hosts/run.sh [firewalld] [ufw] [dhcpcd]    SKEP=path uses that binary
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/images.sh
-need_root tests/long/hosts/run.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 PATH=$PATH:/usr/sbin:/sbin
-need_packages firewalld:firewalld dbus-daemon:dbus ufw:ufw dhcpcd:dhcpcd-base nft:nftables \
-  runc:runc socat:socat dig:bind9-dnsutils jq:jq curl:curl
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet
-  SKEP=$(built_skep debug)
-fi
+need_packages firewalld:firewalld dbus-daemon:dbus ufw:ufw dhcpcd:dhcpcd-base socat:socat \
+  dig:bind9-dnsutils
+need_skep debug
+isolate "$@"
 [ $# -gt 0 ] || set -- firewalld ufw dhcpcd
 
-# The daemons' firewall-cmd must reach the test's bus, never the machine's.
 work=$(mktemp -d "${TMPDIR:-/tmp}/skephosts.XXXXXX")
 export DBUS_SYSTEM_BUS_ADDRESS=unix:path=$work/bus
-background=()
-swarm_start "$SKEP" 2
-stop_all() {
-  [ $? = 0 ] || tail -n 30 "$work/log" "$swarm_dir/1/log" >&2
-  set +e
-  [ ${#background[@]} = 0 ] || kill "${background[@]}" 2>/dev/null
-  # Only a running daemon can remove its tasks.
-  kill -0 "${swarm_pids[1]}" 2>/dev/null || machine_start 1
-  swarm_stop
-  rm -rf "$work"
-}
-trap stop_all EXIT
+start_nodes 2
+
+print_diagnostics() { tail -n 30 "$work/log"; }
 
 net() { nsenter "--net=/run/netns/$swarm_ns$1" "${@:2}"; }
 
 # Starts a program in a node's network namespace, or with "b" in that of the LAN.
 spawn() {
   nsenter "--net=/run/netns/$swarm_ns$1" "${@:2}" >>"$work/log" 2>&1 </dev/null &
-  background+=($!)
 }
 
 # A mount namespace whose changes to /etc, /var and /run stay in $work.

@@ -1,16 +1,8 @@
 # shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
 # Data roots on ext4 file systems of their own, on loop devices. Source this after tests/long/lib/nodes.sh.
-# The variable $script must hold the absolute path of the calling script.
-#
-# The script restarts in a private mount namespace. No other process can then keep a file system
-# mounted, and the kernel frees the mounts and loop devices when the script's last process exits.
 
-need_root "$0"
 need_packages mkfs.ext4:e2fsprogs losetup:mount python3:python3
-[ "${PRIVATE_MOUNTS_PID:-}" = $$ ] || PRIVATE_MOUNTS_PID=$$ exec unshare --mount "$BASH" "$script" "$@"
 [ -e /dev/loop-control ] || not_run "this machine has no loop devices"
-mkdir -p /run/netns
-mount -t tmpfs tmpfs /run/netns
 
 # Gives a node that is in no swarm an empty disk.   usage: disk_create NODE SIZE [MKFS_OPTION…]
 disk_create() {
@@ -45,8 +37,8 @@ fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), EXT4_IOC_SHUTDOWN, struct.pack("I
 PYTHON
 }
 
-# Like boards_stop. Each node with a disk first leaves the swarm, which removes its cgroups.
-disks_stop() {
+# Unmounts the disks. Each node with a disk first leaves the swarm, which removes its cgroups.
+stop_services() {
   local n
   for n in $(seq "$swarm_size"); do
     [ -e "$swarm_dir/$n/disk" ] || continue
@@ -55,5 +47,4 @@ disks_stop() {
     (power_off "$n")
     wait "${swarm_pids[n]}"
   done 2>/dev/null
-  boards_stop
 }

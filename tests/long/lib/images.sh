@@ -1,15 +1,5 @@
 # shellcheck shell=bash
-# Helpers for tests that involve a released binary. Source this after tests/lib/tools.sh.
-
-# Waits up to a minute for a command to succeed.   usage: wait_for DESCRIPTION COMMAND…
-wait_for() {
-  local description=$1 deadline=$((SECONDS + 60))
-  shift
-  until "$@" >/dev/null 2>&1; do
-    [ $SECONDS -lt $deadline ] || die "timed out waiting for $description"
-    sleep 0.2
-  done
-}
+# Builds images from this machine's programs.
 
 # Packs the directory ROOT as ROOT.tar, in the format of `docker save`.
 #   usage: pack_image ROOT NAME:TAG CONFIG_JSON ARCHITECTURE
@@ -22,4 +12,14 @@ pack_image() {
     '{os: "linux", $architecture, $config, rootfs: {type: "layers", diff_ids: [$layer]}}' >"$parts/config.json"
   jq -n --arg name "$2" '[{Config: "config.json", RepoTags: [$name], Layers: ["layer.tar"]}]' >"$parts/manifest.json"
   tar -C "$parts" -cf "$1.tar" manifest.json config.json layer.tar
+}
+
+# Copies busybox and programs with their libraries.   usage: install_programs ROOT PROGRAM…
+install_programs() {
+  local root=$1 file
+  shift
+  for file in /bin/busybox "$@" $(ldd "$@" | grep -o '[[:space:]]/[^ ]*' | sort -u); do
+    install -D "$file" "$root$file"
+  done
+  for file in sh cat httpd sleep timeout wget; do ln -s busybox "$root/bin/$file"; done
 }

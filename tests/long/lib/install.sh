@@ -1,5 +1,5 @@
-# shellcheck shell=bash disable=SC2154 # run.sh sets $top.
-# Installs clients into target/tools. Each function calls not_run if its client cannot be had.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets $top.
+# Installs programs into target/tools. Each function calls not_run if its program cannot be had.
 
 tools=$(realpath -m "$top/target/tools")
 

@@ -2,21 +2,14 @@
 # An image with a PostgreSQL server and an inserting client, and the check that no row is lost.
 # Source this after tests/long/lib/nodes.sh. It sets SKEP to a debug build, unless that names a binary.
 
-nodes=(1 2 3)
 client_node=3
 pgdata=/var/lib/postgresql/data
 extra_programs=()
 
-need_root "$0"
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static pgrep:procps
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
 version=$(find /usr/lib/postgresql -path '*/bin/postgres' | cut -d/ -f5 | sort -n | tail -n 1)
 postgres=/usr/lib/postgresql/$version
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet
-  SKEP=$(built_skep debug)
-fi
+need_skep debug
 
 # Also creates $shared, which both programs mount at /shared. The image includes $extra_programs
 # and the files that are already in $swarm_dir/image.

@@ -5,30 +5,20 @@
 #   usage: sudo tests/long/postgres/accidents.sh
 # SKEP names a binary.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
-. tests/long/lib/images.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/lib/postgres.sh
+isolate "$@"
 
 # The volume that keeps the image's VOLUME, and the settings of the Compose file.
 volume=shop_db_var-lib-postgresql-data_1
 name=db mount=parent:/var/lib/postgresql constraint=node.hostname!=pi1 release=1
 export SKEP_PASSPHRASE='correct horse'
 
-clean_up() {
-  local status=$?
-  set +e
-  if [ $status != 0 ]; then
-    tail -v -n 25 "$swarm_dir"/*/log >&2
-    on 1 stack ps --no-trunc shop >&2
-    on 1 volume ls --cluster >&2
-    on 1 restore --status >&2
-  fi
-  boards_stop
-  exit $status
+print_diagnostics() {
+  on 1 stack ps --no-trunc shop
+  on 1 volume ls --cluster
+  on 1 restore --status
 }
 
 deploy() {
@@ -206,8 +196,7 @@ has_three_voters() {
   api_of 1 /nodes | jq -e 'map(select(.ManagerStatus.Reachability == "reachable")) | length == 3'
 }
 
-swarm_start "$SKEP" ${#nodes[@]}
-trap clean_up EXIT
+start_nodes 3
 swarm_init worker worker
 {
   load_image

@@ -3,24 +3,14 @@
 # the server through a socket in the data volume, so it succeeds only on the server's node.
 #   usage: sudo tests/long/postgres/dump.sh          SKEP names a binary.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
-. tests/long/lib/images.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/lib/postgres.sh
+isolate "$@"
 
-clean_up() {
-  local code=$?
-  set +e
-  if [ $code != 0 ]; then
-    tail -v -n 25 "$swarm_dir"/*/log >&2
-    on 1 service ps --no-trunc app_db app_dump >&2
-    on 1 service logs app_dump >&2
-  fi
-  boards_stop
-  exit $code
+print_diagnostics() {
+  on 1 service ps --no-trunc app_db app_dump
+  on 1 service logs app_dump
 }
 
 sql() { on 1 exec app_db psql -h 127.0.0.1 -qAtc "$1"; }
@@ -37,8 +27,7 @@ expect_dump() {
 
 tokens=()
 extra_programs=("$postgres/bin/pg_dump")
-swarm_start "$SKEP" ${#nodes[@]}
-trap clean_up EXIT
+start_nodes 3
 swarm_init manager manager
 install -d -o 999 "$swarm_dir"/image/{dumps,shared}
 load_image >/dev/null

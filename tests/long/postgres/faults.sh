@@ -6,13 +6,10 @@
 #   usage: sudo tests/long/postgres/faults.sh
 # ROUNDS (default 100) and SEED select the faults. FAULTS limits their kinds. SKEP names a binary.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
-. tests/long/lib/images.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/lib/postgres.sh
+isolate "$@"
 
 rounds=${ROUNDS:-100}
 seed=${SEED:-$RANDOM}
@@ -20,18 +17,11 @@ read -ra faults <<<"${FAULTS:-link_drop reboot power_cut drain bad_image bad_com
   rollback scale_to_zero kill_daemon kill_shim move move_drain move_kill_source move_kill_target \
   move_kill_leader move_link_cut move_full_disk}"
 
-clean_up() {
-  local status=$?
-  set +e
-  if [ $status != 0 ]; then
-    tail -v -n 25 "$swarm_dir"/*/log >&2
-    on 1 service ps --no-trunc db >&2
-    on 1 volume move --list >&2
-    on 1 service logs --tail 10 db >&2
-    say "FAILED with SEED=$seed"
-  fi
-  boards_stop
-  exit $status
+print_diagnostics() {
+  on 1 service ps --no-trunc db
+  on 1 volume move --list
+  on 1 service logs --tail 10 db
+  say "FAILED with SEED=$seed"
 }
 
 deploy() {
@@ -246,8 +236,7 @@ fault_move_full_disk() {
   assert_runs_on "$source"
 }
 
-swarm_start "$SKEP" ${#nodes[@]}
-trap clean_up EXIT
+start_nodes 3
 swarm_init manager manager
 load_image >/dev/null
 deploy >/dev/null

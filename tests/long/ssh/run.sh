@@ -3,30 +3,18 @@
 # on loopback in a network namespace, with a private /run and with keys and configuration of its own.
 #   usage: sudo tests/long/ssh/run.sh          SKEP names a binary, DOCKER_CLIENT a client of Docker's.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/node.sh
-. tests/lib/swarm.sh
-. tests/long/lib/images.sh
 
-if [ "${1:-}" != --in-namespace ]; then
-  need_root "$0"
-  need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static \
-    ssh:openssh-client sshd:openssh-server script:bsdutils pgrep:procps buildah:buildah
-  [ -n "${DOCKER_CLIENT:-}" ] || need_docker_client
-  if [ -z "${SKEP:-}" ]; then
-    need_rust
-    cargo build --quiet
-    SKEP=$(built_skep debug)
-  fi
-  SKEP=$(realpath "$SKEP") exec unshare --mount --net tests/long/ssh/run.sh --in-namespace
-fi
+need_packages ssh:openssh-client sshd:openssh-server script:bsdutils buildah:buildah
+[ -n "${DOCKER_CLIENT:-}" ] || need_docker_client
+need_skep debug
+isolate "$@"
 
 url=ssh://root@127.0.0.1:2222
-sshd_pid=
 # More nodes than sshd allows sessions on one connection.
-nodes=12
+node_count=12
 
 remote() { "$SKEP" -H "$url" "$@"; }
 
@@ -42,22 +30,7 @@ expect() {
   say "ok: $1"
 }
 
-# usage: expect_error TEXT COMMAND…
-expect_error() {
-  local output
-  if output=$("${@:2}" 2>&1 </dev/null); then die "succeeded: ${*:2}"; fi
-  [[ $output == *"$1"* ]] || die "no '$1' in: $output"
-  say "ok: fails with '$1'"
-}
-
-clean_up() {
-  local status=$?
-  set +e
-  [ $status = 0 ] || tail -v -n 20 "$ssh_dir/sshd.log" "$swarm_dir/1/log" >&2
-  [ -z "$sshd_pid" ] || kill "$sshd_pid"
-  swarm_stop
-  exit $status
-}
+print_diagnostics() { tail -v -n 20 "$ssh_dir/sshd.log"; }
 
 start_sshd() {
   mkdir -p /run/sshd "$ssh_dir"/{home,node-bin,client-bin,runtime}
@@ -90,7 +63,6 @@ CONFIG
   chmod +x "$ssh_dir/client-bin/ssh"
   export PATH=$ssh_dir/client-bin:$PATH XDG_RUNTIME_DIR=$ssh_dir/runtime
   /usr/sbin/sshd -D -f "$ssh_dir/sshd.conf" -E "$ssh_dir/sshd.log" &
-  sshd_pid=$!
   wait_for "sshd" grep -q 'Server listening' "$ssh_dir/sshd.log"
 }
 
@@ -149,7 +121,7 @@ YAML
   wait_for "the task" remote exec demo_app.1 echo
   expect "the config is sent from the client" hello "$(remote exec demo_app.1 cat /greeting)"
   printf 'services: {app: {image: "busybox:test", volumes: ["./home:/data"]}}\n' >"$ssh_dir/bind.yaml"
-  expect_error "the swarm is reached over ssh" remote stack deploy -c "$ssh_dir/bind.yaml" bind
+  assert_refused "the swarm is reached over ssh" remote stack deploy -c "$ssh_dir/bind.yaml" bind
 }
 
 # usage: check_exec CLIENT_FUNCTION PROGRAM
@@ -182,8 +154,8 @@ check_killed_client() {
 check_many_nodes() {
   local n before output token
   token=$(remote join-token -q worker)
-  for n in $(seq 2 $nodes); do on "$n" join --token "$token" 10.9.1.1 >/dev/null; done
-  swarm_ready $nodes
+  for n in $(seq 2 $node_count); do on "$n" join --token "$token" 10.9.1.1 >/dev/null; done
+  swarm_ready $node_count
   before=$(logins)
   output=$(remote ps --format '{{.Image}}' 2>&1)
   expect "ps queries all nodes without a warning" busybox:test "$output"
@@ -191,7 +163,7 @@ check_many_nodes() {
 }
 
 has_usage_of_all_nodes() {
-  { curl -s --max-time 10 "$(<"$ssh_dir/url")state" || :; } | jq -se "any(.usage | length == $nodes)"
+  { curl -s --max-time 10 "$(<"$ssh_dir/url")state" || :; } | jq -se "any(.usage | length == $node_count)"
 }
 
 check_dashboard() {
@@ -214,32 +186,29 @@ check_restricted_key() {
   local forced='restrict,command="skep -H unix:///run/skep/ro.sock system dial-stdio"'
   echo "$forced $(cat "$ssh_dir/user-key.pub")" >"$ssh_dir/authorized-keys"
   expect "a restricted key can read" demo_app "$(remote service ls --format '{{.Name}}')"
-  expect_error "read-only socket" remote service rm demo_app
-  expect_error "read-only socket" docker service rm demo_app
+  assert_refused "read-only socket" remote service rm demo_app
+  assert_refused "read-only socket" docker service rm demo_app
   cp "$ssh_dir/user-key.pub" "$ssh_dir/authorized-keys"
 }
 
 check_errors() {
-  expect_error "Connection refused" "$SKEP" -H ssh://root@127.0.0.1:2223 dashboard
-  expect_error "Connection refused" "$SKEP" -H ssh://root@127.0.0.1:2223 node ls
-  expect_error "Permission denied" "$SKEP" -H ssh://no-such-user@127.0.0.1:2222 node ls
-  expect_error "at unix:///run/none.sock" "$SKEP" -H "$url/run/none.sock" node ls
+  assert_refused "Connection refused" "$SKEP" -H ssh://root@127.0.0.1:2223 dashboard
+  assert_refused "Connection refused" "$SKEP" -H ssh://root@127.0.0.1:2223 node ls
+  assert_refused "Permission denied" "$SKEP" -H ssh://no-such-user@127.0.0.1:2222 node ls
+  assert_refused "at unix:///run/none.sock" "$SKEP" -H "$url/run/none.sock" node ls
   # `init` must not start a daemon on the client.
-  expect_error "failed on the node" "$SKEP" -H "$url/run/none.sock" init \
+  assert_refused "failed on the node" "$SKEP" -H "$url/run/none.sock" init \
     --data-root "$ssh_dir/unused" --exec-root "$ssh_dir/unused-exec"
   [ ! -e "$ssh_dir/unused" ] || die "init created a data root on the client"
   echo 'echo welcome' >"$ssh_dir/home/.bashrc"
-  expect_error "prints text at login" remote node ls
+  assert_refused "prints text at login" remote node ls
   rm "$ssh_dir/home/.bashrc" "$ssh_dir/node-bin/skep"
-  expect_error "has no 'skep' on the PATH" remote node ls
+  assert_refused "has no 'skep' on the PATH" remote node ls
   wait_for "the shared connections to close" no_shared_connection
 }
 
-mount -t tmpfs tmpfs /run
-ip link set lo up
-swarm_start "$SKEP" $nodes
+start_nodes $node_count
 ssh_dir=$swarm_dir/ssh
-trap clean_up EXIT
 start_sshd
 
 check_deploy

@@ -5,50 +5,30 @@
 # Docker's client deploys it, a fourth machine restores the lost manager, and the client removes it.
 #   usage: sudo tests/long/stack/run.sh          SKEP names a binary.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
-. tests/long/lib/images.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 
-need_root "$0"
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static pgrep:procps \
-  nginx:nginx-light redis-server:redis-server docker-registry:docker-registry htpasswd:apache2-utils \
-  skopeo:skopeo
+need_packages nginx:nginx-light redis-server:redis-server docker-registry:docker-registry \
+  htpasswd:apache2-utils skopeo:skopeo
 need_docker_client
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
 version=$(find /usr/lib/postgresql -path '*/bin/postgres' | cut -d/ -f5 | sort -n | tail -n 1)
 postgres=/usr/lib/postgresql/$version
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet
-  SKEP=$(built_skep debug)
-fi
+need_skep debug
+isolate "$@"
 
 export REGISTRY=10.9.1.100:5000
 registry_password=registry-$RANDOM$RANDOM
 registry_pid=
-nodes=(1 2 3)
 manager=1
 visits=0
 app_config='{"User": "999", "StopSignal": "SIGKILL", "Cmd": ["httpd", "-f", "-p", "8000", "-h", "/www"]}'
 
-on_switch() { nsenter "--net=/run/netns/${swarm_ns}b" "$@"; }
-
 docker() { "$DOCKER_CLIENT" -H "unix://$swarm_dir/$manager/exec/skep.sock" "$@"; }
 
-clean_up() {
-  local status=$?
-  set +e
-  if [ $status != 0 ]; then
-    tail -v -n 25 "$swarm_dir"/*/log >&2
-    on $manager stack ps --no-trunc shop >&2
-    on $manager stack logs --tail 10 shop >&2
-  fi
-  stop_registry
-  boards_stop
-  exit $status
+print_diagnostics() {
+  on $manager stack ps --no-trunc shop
+  on $manager stack logs --tail 10 shop
 }
 
 start_registry() {
@@ -182,8 +162,8 @@ worker_pids() {
 }
 
 swarm_options=(--insecure-registry "$REGISTRY")
-swarm_start "$SKEP" 4
-trap clean_up EXIT
+start_nodes 4
+nodes=(1 2 3)
 export DOCKER_CONFIG=$swarm_dir/docker
 ip -n "${swarm_ns}b" addr add "${REGISTRY%:*}/24" dev br0
 ip -n "${swarm_ns}b" link set lo up

@@ -11,17 +11,13 @@
 # COUNT (default 100) and SEED select the faults. FAULTS limits their kinds. The last AUTOMATIC
 # failovers (default 15 %) use --failover-after instead of `volume promote`. SKEP names a binary.
 set -euo pipefail
-script=$(realpath "$0")
-top=${script%/tests/*}
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/nodes.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/lib/disks.sh
-. tests/long/lib/images.sh
 . tests/long/lib/postgres.sh
 . tests/long/lib/standby.sh
 need_packages sqlite3:sqlite3
+isolate "$@"
 export LC_ALL=C
 
 count=${COUNT:-100}
@@ -36,19 +32,12 @@ holder=2 standby=3
 cut_at=0
 cache_losses=0 round_cuts=0 promotion_cuts=0 late_cuts=0
 
-clean_up() {
-  local code=$?
-  set +e
-  if [ $code != 0 ]; then
-    tail -v -n 25 "$swarm_dir"/*/log
-    on 1 volume standby ls
-    on 1 service ps --no-trunc db writers
-    on 1 service logs --tail 5 db
-    on 1 service logs --tail 5 writers
-    say "FAILED with SEED=$seed"
-  fi >&2
-  disks_stop
-  exit $code
+print_diagnostics() {
+  on 1 volume standby ls
+  on 1 service ps --no-trunc db writers
+  on 1 service logs --tail 5 db
+  on 1 service logs --tail 5 writers
+  say "FAILED with SEED=$seed"
 }
 
 now() { local time && read -r time _ </proc/uptime && echo "${time/./}"; }
@@ -347,8 +336,7 @@ for number in $(seq "$count"); do
 done
 say "SEED=$seed"
 
-swarm_start "$SKEP" ${#nodes[@]}
-trap clean_up EXIT
+start_nodes 3
 disk_create "$holder" 1G
 disk_create "$standby" 1G
 verify_cache_loss

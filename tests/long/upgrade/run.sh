@@ -3,21 +3,16 @@
 # load, with `skep upgrade`. No container may restart, no request may fail, no object may change.
 #   usage: sudo tests/long/upgrade/run.sh [COMMIT[=BINARY]]…
 # The default is every released commit. BINARY replaces a debug build of its commit, and the
-# variable NEW replaces one of this tree.
+# variable SKEP replaces one of this tree.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
-. tests/long/lib/images.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 
-# Releases 0.1.0 and 0.6.0.
-[ $# -gt 0 ] || set -- f7b53ac c287b62e
+# Releases 0.1.0, 0.6.0 and 0.7.0.
+[ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa
 
-need_root "$0"
-need_packages git:git ip:iproute2 nft:nftables runc:runc curl:curl jq:jq nginx:nginx-light \
-  busybox:busybox-static
-need_rust
+need_packages git:git nginx:nginx-light
+need_skep debug
 
 # Builds the tree in a directory and prints the path of its binary.
 build() {
@@ -26,46 +21,34 @@ build() {
 }
 
 build_release() {
+  need_rust
   git cat-file -e "$1" || die "this clone lacks commit $1: run 'git fetch --unshallow'"
   mkdir -p "target/released/$1"
   git archive "$1" | tar -x -C "target/released/$1"
   build "target/released/$1"
 }
 
-NEW=$(realpath "${NEW:-$(build .)}")
+releases=()
+for release; do
+  [[ $release == *=* ]] || release+="=$(build_release "$release")"
+  releases+=("$release")
+done
+isolate "${releases[@]}"
+
+NEW=$SKEP
 new_level=$("$NEW" --feature-level)
 
-# Each node has its own host name and its own installed binary. `skep upgrade` restarts a daemon
-# that logs to its exec root, as one started by `skep init` does.
-machine_start() {
+# Each node has its own installed binary. `skep upgrade` restarts a daemon that logs to its exec
+# root, as one started by `skep init` does.
+run_daemon() {
   local dir=$swarm_dir/$1
   mkdir "$dir/exec"
   install "$swarm_binary" "$dir/skep"
-  in_node "$1" "$dir/skep" daemon --data-root "$dir/data" --exec-root "$dir/exec" \
-    >>"$dir/exec/daemon.log" 2>&1 </dev/null &
-  wait_for "the daemon of pi$1" on "$1" info
-}
-
-in_node() {
-  # shellcheck disable=SC2016 # The inner shell expands its arguments.
-  nsenter "--net=/run/netns/$swarm_ns$1" unshare --uts sh -c 'hostname "$0" && exec "$@"' "pi$1" "${@:2}"
+  ln -sf exec/daemon.log "$dir/log"
+  exec_on "$1" "$dir/skep" "${@:2}" >>"$dir/exec/daemon.log" 2>&1
 }
 
 on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 120 "$swarm_dir/$1/skep" "${@:2}"; }
-
-daemon_pid() { pgrep -f "^$swarm_dir/$1/skep daemon"; }
-
-clean_up() {
-  local status=$? n
-  set +e
-  touch "$swarm_dir/stop"
-  for n in "${nodes[@]}"; do
-    [ $status = 0 ] || tail -v -n 40 "$swarm_dir/$n/exec/daemon.log" >&2
-    swarm_pids[n]=$(daemon_pid "$n")
-  done
-  swarm_stop
-  exit $status
-}
 
 load_nginx_image() {
   local root=$swarm_dir/nginx file n
@@ -113,7 +96,7 @@ deploy() {
   for n in "${nodes[@]}"; do wait_for "port 8080 of pi$n" request "10.9.1.$n:8080"; done
 }
 
-request() { nsenter "--net=/run/netns/${swarm_ns}b" curl -sSf -m 20 --noproxy '*' -H 'Connection: close' "http://$1"; }
+request() { on_switch curl -sSf -m 20 --noproxy '*' -H 'Connection: close' "http://$1"; }
 
 # Prints one line per request until the file `stop` exists, for 30 minutes at most.
 generate_load() {
@@ -155,13 +138,6 @@ assert_undisturbed() {
   ! grep -vx intact "$swarm_dir"/responses.* || die "requests failed"
 }
 
-# usage: assert_refused TEXT COMMAND…
-assert_refused() {
-  local output
-  ! output=$("${@:2}" 2>&1) || die "'${*:2}' should have failed: $output"
-  [[ $output == *"$1"* ]] || die "'${*:2}' should have reported '$1': $output"
-}
-
 prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
 
 # Release 0.1.0 records no claims, so the new leader must derive this one from the task.
@@ -174,7 +150,7 @@ assert_volume_claimed() {
 
 replace_binary() {
   local dir=$swarm_dir/$1
-  in_node "$1" "$dir/skep" upgrade --data-root "$dir/data" "$2"
+  (exec_on "$1" "$dir/skep" upgrade --data-root "$dir/data" "$2")
 }
 
 # Runs a command while a task on a node has an open connection to `db`, and then uses that connection.
@@ -298,17 +274,11 @@ enable_features_after_level_1() {
   wait_for "the old worker to be named" prints "upgrade skep on pi$worker" on 1 service ps --no-trunc new
 }
 
-start_nodes() {
-  mapfile -t nodes < <(seq "$1")
-  swarm_start "$OLD" "$1"
-  trap clean_up EXIT
-}
-
 # usage: rolling_upgrade AUTOLOCK ROLE…     Node 1 is a manager, and the last node the only worker.
 rolling_upgrade() {
   local n clients=() reversed
   say "== autolock $1: manager ${*:2}"
-  start_nodes $#
+  start_nodes $# "$OLD"
   worker=$# managers=("${nodes[@]:0:$#-1}") unlock_key=
   mapfile -t reversed < <(seq $# -1 1)
   swarm_init "${@:2}"
@@ -378,9 +348,32 @@ assert_volume_moves() {
   on "$1" service rm mover >/dev/null
 }
 
+# Promotes a standby back and forth between pi1 and pi3, and reads a restore point on each.
+assert_standby_works() {
+  local holder=1 standby=3 log
+  on 1 node update --availability pause pi2 >/dev/null
+  on 1 node update --availability pause pi3 >/dev/null
+  create 1 --name kept --mount src=kept,dst=/data --stop-signal KILL nginx:local /bin/busybox sleep 1000 >/dev/null
+  wait_for kept is_running kept 1
+  on 1 node update --availability active pi3 >/dev/null
+  for log in first second; do
+    echo "$log" >>"$swarm_dir/$holder/data/volumes/kept/_data/log"
+    on 1 volume standby add --node "pi$standby" --interval 1s kept >/dev/null
+    wait_for "a round" grep -r "$log" "$swarm_dir/$standby/data/volumes/_standby" --include log
+    sleep 2
+    on 1 volume restore --at 1s --into "$log" kept >/dev/null
+    cmp "$swarm_dir"/{"$holder"/data/volumes/kept,"$standby"/data/volumes/$log}/_data/log
+    on 1 volume promote --force kept >/dev/null
+    read -r holder standby <<<"$standby $holder"
+    wait_for kept is_running kept 1
+  done
+  [ "$(on 1 exec kept.1 /bin/busybox cat /data/log)" = $'first\nsecond' ] || die "a promotion lost data"
+  on 1 service rm kept >/dev/null
+}
+
 mixed_joins() {
   say "== joins between releases"
-  start_nodes 3
+  start_nodes 3 "$OLD"
   replace_binary 2 "$NEW"
   replace_binary 3 "$NEW"
   swarm_init manager worker
@@ -395,6 +388,7 @@ mixed_joins() {
   fi
   [ "$old_level" -ge 7 ] || worker=3 assert_one_writer
   [ "$old_level" -lt 5 ] || assert_volume_moves 1 1 2 3 1
+  [ "$old_level" -lt 9 ] || assert_standby_works
   [ "$old_level" -ge 10 ] || SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock \
     assert_refused "feature level 10" "$NEW" service create -d --schedule @daily skep/hello
   swarm_reset
@@ -412,7 +406,7 @@ mixed_joins() {
 }
 
 for release in "$@"; do
-  if [[ $release == *=* ]]; then OLD=$(realpath "${release#*=}"); else OLD=$(build_release "$release"); fi
+  OLD=$(realpath -e "${release#*=}")
   # Release 0.1.0 lacks this option.
   old_level=$("$OLD" --feature-level 2>/dev/null) || old_level=1
   say "== from ${release%%=*} at feature level $old_level to level $new_level"

@@ -79,9 +79,10 @@ expect() {
   say "ok: $1"
 }
 
+prints_exactly() { [ "$("${@:2}")" = "$1" ]; }
+
 # Like expect, but waits up to 90 seconds for the result.
 eventually() {
-  local deadline=$((SECONDS + 90))
-  until [ "$("${@:3}" 2>/dev/null)" = "$2" ] || [ $SECONDS -ge $deadline ]; do sleep 0.5; done
+  WAIT_SECONDS=90 POLL_SECONDS=0.5 poll prints_exactly "${@:2}" || say "timed out"
   expect "$@"
 }

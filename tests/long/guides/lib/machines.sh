@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # guides.sh sets $top and $work.
+# shellcheck shell=bash disable=SC2154 # run.sh sets $top and $work.
 # Machines on which a guide can install packages, add users and write to /etc. Each has its own
 # namespaces and an overlay of this machine's root file system. The caller's network namespace is
 # their LAN, and has the name server and the registry.
@@ -68,7 +68,7 @@ boot_machine() {
   mount -t tmpfs -o mode=755 tmpfs "$root/run"
   mount -t tmpfs tmpfs "$root/tmp"
   # These directories hide the host's users, settings, package lists and cron jobs.
-  for directory in root home boot usr/local etc/skep etc/cron.d var/lib/apt/lists var/spool/cron; do
+  for directory in root home boot usr/local etc/skep etc/systemd/system etc/cron.d var/lib/apt/lists var/spool/cron; do
     mkdir -p "$3/$directory" "$root/$directory"
     mount --bind "$3/$directory" "$root/$directory"
   done
