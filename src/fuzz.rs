@@ -110,7 +110,8 @@ fn compose(bytes: &[u8]) {
 
 /// Unicast and multicast DNS.
 fn dns(packet: &[u8]) {
-    black_box(crate::host::mdns::message::parse_response(packet));
+    black_box(crate::host::dns::message::parse_response(packet));
+    black_box(crate::host::dns::message::parse_reply(packet, &packet[..packet.len() / 2]));
     crate::proxy::fuzz_dns(packet);
 }
 

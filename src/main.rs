@@ -173,7 +173,7 @@ fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), String> 
         return Ok(());
     }
     // The daemon resolves a `.local` name.
-    let advertise = advertise.filter(|it| host::mdns::split_local_name(it).is_none());
+    let advertise = advertise.filter(|it| host::dns::mdns::split_local_name(it).is_none());
     let (_, listen) = address::choose(advertise.unwrap_or("127.0.0.1"), listen)?;
     address::check_free(&listen)
 }

@@ -2,12 +2,12 @@
 
 pub mod dataplane;
 pub mod disk;
+pub mod dns;
 pub(crate) mod flag_help;
 pub(crate) mod floating_ip;
 pub mod gossip;
 pub mod images;
 pub mod install;
-pub mod mdns;
 pub mod net;
 pub mod netlink;
 pub mod os;

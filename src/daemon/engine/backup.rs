@@ -7,7 +7,7 @@ use crate::base::id::NodeId;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::Handle;
 use crate::daemon::requests::{Request, RestoreRequest};
-use crate::host::mdns;
+use crate::host::dns::mdns;
 use crate::logic::manager::io::CommandError;
 use crate::logic::restore;
 use crate::logic::store::Store;

@@ -9,7 +9,7 @@ use crate::daemon::handle::{Handle, SwarmState};
 use crate::daemon::requests::{InitRequest, JoinRequest, Request};
 use crate::daemon::storage::identity::Identity;
 use crate::daemon::storage::node_files;
-use crate::host::mdns;
+use crate::host::dns::mdns;
 use crate::host::net::address;
 use crate::model::node::Role;
 use crate::model::protocol::peer::ManagerAddress;

@@ -4,11 +4,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::{PORT, with_timeout};
-use crate::host::mdns;
+use super::PORT;
+use crate::host::dns;
 
 /// DNS lookup timeout.
-pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum addresses used per name.
 const ADDRESSES_MAX: usize = 4;
@@ -26,9 +26,6 @@ pub(crate) enum ResolveError {
         #[source]
         source: io::Error,
     },
-    /// The lookup timed out.
-    #[error("cannot find a machine named {name}: no answer within {} s", RESOLVE_TIMEOUT.as_secs())]
-    Timeout { name: String },
 }
 
 /// Resolves `host`, `host:port` or an IP address. The port defaults to [`PORT`]. Returns at least
@@ -40,22 +37,11 @@ pub(crate) async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError>
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
     let name = host.to_owned();
-    let found = if mdns::is_local_name(host) {
-        let host = name.clone();
-        let found = smol::unblock(move || mdns::lookup(&host, RESOLVE_TIMEOUT)).await;
-        Some(found.map(|ips| ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect()))
-    } else {
-        with_timeout(RESOLVE_TIMEOUT, smol::net::resolve((host, port))).await
-    };
-    let Some(found) = found else { return Err(ResolveError::Timeout { name }) };
-    match found {
-        Ok(mut addresses) if !addresses.is_empty() => {
-            addresses.truncate(ADDRESSES_MAX);
-            Ok(addresses)
-        }
-        Ok(_) => Err(ResolveError::LookupFailed { name, source: io::ErrorKind::NotFound.into() }),
-        Err(source) => Err(ResolveError::LookupFailed { name, source }),
-    }
+    let found = smol::unblock(move || {
+        dns::lookup(&name, RESOLVE_TIMEOUT)
+            .map_err(|source| ResolveError::LookupFailed { name, source })
+    });
+    Ok(found.await?.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
 fn split_host_port(text: &str) -> Option<(&str, u16)> {

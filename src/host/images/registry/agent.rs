@@ -8,7 +8,7 @@ use ureq::unversioned::transport::{ConnectProxyConnector, Connector as _};
 use super::RegistryConfig;
 use super::connect::RacingConnector;
 use super::proxy::{ProxyConfig, is_in_subnet};
-use super::resolver::MdnsResolver;
+use super::resolver::CachingResolver;
 use super::tls::TlsConnector;
 
 /// Whether a registry is insecure: loopback always, as in Docker, and others if listed in `insecure_hosts`.
@@ -55,7 +55,7 @@ impl<'a> Agents<'a> {
                 ().chain(ConnectProxyConnector::default())
                     .chain(RacingConnector)
                     .chain(tls.clone());
-            Agent::with_parts(settings, connector, MdnsResolver::default())
+            Agent::with_parts(settings, connector, CachingResolver::default())
         };
         Self { direct: build(None), proxied: proxy.map(|proxy| (proxy, build(Some(proxy)))) }
     }

@@ -4,17 +4,20 @@
 //! task retries an unreachable server for 30 s before its restart policy applies.
 
 use std::io;
-use std::net::{IpAddr, ToSocketAddrs};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::mount::MsFlags;
 
-use crate::host::mdns;
+use crate::host::dns;
 use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::overlay::unmount;
 use crate::model::volume_options::MountOptions;
+
+/// Waiting longer for DNS would exceed the timeout of the mount and hide the cause.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The flags that mount(8) handles itself: the option that sets each, and the one that clears it.
 const FLAGS: [(&str, &str, MsFlags); 11] = [
@@ -138,12 +141,7 @@ fn mount_arguments(
 
 /// Prefers IPv4, as Docker does.
 fn resolve(host: &str) -> io::Result<IpAddr> {
-    let addresses = if mdns::is_local_name(host) {
-        // Waiting longer for DNS would exceed the timeout of the mount and hide the cause.
-        mdns::lookup(host, Duration::ZERO)?
-    } else {
-        (host, 0).to_socket_addrs()?.map(|it| it.ip()).collect()
-    };
+    let addresses = dns::lookup(host, RESOLVE_TIMEOUT)?;
     addresses.into_iter().min_by_key(IpAddr::is_ipv6).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 

@@ -10,6 +10,11 @@ const CLASS_IN: u16 = 1;
 /// The top bit of a record's class is mDNS's cache-flush flag.
 const CLASS_MASK: u16 = 0x7fff;
 const FLAG_RESPONSE: u16 = 0x8000;
+const FLAG_AUTHORITATIVE: u16 = 0x0400;
+const FLAG_TRUNCATED: u16 = 0x0200;
+pub(super) const FLAG_RECURSION_DESIRED: u16 = 0x0100;
+const FLAG_RECURSION_AVAILABLE: u16 = 0x0080;
+const CODE_MASK: u16 = 0x000f;
 /// The response flag, the opcode and the response code.
 const FLAGS_CHECKED: u16 = 0xf80f;
 
@@ -22,7 +27,17 @@ const POINTERS_MAX: usize = 16;
 /// Maximum address records read from a response. Further ones are ignored.
 const RECORDS_MAX: usize = 64;
 
-/// A successful response.
+/// A name server's response.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    /// Empty if the name does not exist, or has no address of the requested family.
+    Addresses(Vec<IpAddr>),
+    Truncated,
+    /// Another server may know the name.
+    Failed(&'static str),
+}
+
+/// A successful mDNS response.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
     pub(super) id: u16,
@@ -43,24 +58,56 @@ pub(super) fn encode_name(name: &str) -> Option<Vec<u8>> {
 }
 
 /// Encodes a query with one question. `name` comes from [`encode_name`].
-pub(super) fn encode_query(id: u16, name: &[u8], kind: u16) -> Vec<u8> {
-    let header = [id, 0, 1, 0, 0, 0].map(u16::to_be_bytes);
+pub(super) fn encode_query(id: u16, flags: u16, name: &[u8], kind: u16) -> Vec<u8> {
+    let header = [id, flags, 1, 0, 0, 0].map(u16::to_be_bytes);
     [header.as_flattened(), name, &kind.to_be_bytes(), &CLASS_IN.to_be_bytes()].concat()
 }
 
 /// Parses any bytes. `None` unless they are a well-formed, successful response.
 #[must_use]
 pub fn parse_response(packet: &[u8]) -> Option<Response> {
-    let number = |at: usize| Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?));
+    let number = |at| read_u16(packet, at);
     if number(2)? & FLAGS_CHECKED != FLAG_RESPONSE {
         return None;
     }
+    let count = u32::from(number(6)?) + u32::from(number(8)?) + u32::from(number(10)?);
+    Some(Response { id: number(0)?, addresses: read_addresses(packet, count)? })
+}
+
+/// Parses any bytes. `None` unless they respond to `query`. Every address in the answer section
+/// counts, because the server has followed any CNAME records.
+pub(crate) fn parse_reply(packet: &[u8], query: &[u8]) -> Option<Reply> {
+    let (flags, answers) = (read_u16(packet, 2)?, read_u16(packet, 6)?);
+    let question = packet.get(HEADER_BYTES..query.len())?;
+    let is_match =
+        packet[..2] == query[..2] && question.eq_ignore_ascii_case(&query[HEADER_BYTES..]);
+    if !is_match || flags & FLAG_RESPONSE == 0 {
+        return None;
+    }
+    let is_referral = answers == 0 && flags & (FLAG_AUTHORITATIVE | FLAG_RECURSION_AVAILABLE) == 0;
+    Some(match flags & CODE_MASK {
+        _ if flags & FLAG_TRUNCATED != 0 => Reply::Truncated,
+        0 if is_referral => Reply::Failed("recursion is not available"),
+        0 => match read_addresses(packet, answers.into()) {
+            Some(found) => Reply::Addresses(found.into_iter().map(|(_, ip)| ip).collect()),
+            None => Reply::Failed("invalid response"),
+        },
+        2 => Reply::Failed("SERVFAIL"),
+        3 => Reply::Addresses(Vec::new()),
+        5 => Reply::Failed("REFUSED"),
+        _ => Reply::Failed("unexpected response code"),
+    })
+}
+
+/// The addresses among the first `count` records, with their names.
+fn read_addresses(packet: &[u8], count: u32) -> Option<Vec<(Vec<u8>, IpAddr)>> {
+    let number = |at| read_u16(packet, at);
     let mut at = HEADER_BYTES;
     for _question in 0..number(4)? {
         at = read_name(packet, at)?.1 + 4;
     }
     let mut addresses = Vec::new();
-    for _record in 0..u32::from(number(6)?) + u32::from(number(8)?) + u32::from(number(10)?) {
+    for _record in 0..count {
         // After the name: type 2, class 2, TTL 4, data length 2, data.
         let (name, fields) = read_name(packet, at)?;
         at = fields + 10 + usize::from(number(fields + 8)?);
@@ -74,7 +121,11 @@ pub fn parse_response(packet: &[u8]) -> Option<Response> {
             addresses.push((name, ip.to_canonical()));
         }
     }
-    Some(Response { id: number(0)?, addresses })
+    Some(addresses)
+}
+
+fn read_u16(packet: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
 }
 
 /// Returns the name at `at`, uncompressed and in lower case, and the offset after it.
@@ -146,7 +197,7 @@ mod tests {
 
     #[test]
     fn encodes_only_valid_names() {
-        let query = encode_query(0x1234, &encode_name("Pi1.local").unwrap(), A);
+        let query = encode_query(0x1234, 0, &encode_name("Pi1.local").unwrap(), A);
         assert_eq!(query, b"\x12\x34\0\0\0\x01\0\0\0\0\0\0\x03pi1\x05local\0\0\x01\0\x01");
         let (long_label, long_name) = ("a".repeat(64) + ".local", "a.".repeat(125) + "local");
         for name in [".local", "a..local", &long_label, &long_name] {

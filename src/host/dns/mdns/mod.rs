@@ -1,16 +1,15 @@
 //! Resolves `.local` names. A static binary cannot load nss-mdns, so skep sends mDNS queries itself.
 //! It never responds to them.
 //!
-//! The system resolver starts first, so `/etc/hosts` and a unicast `.local` zone take precedence.
+//! The unicast lookup starts first, so `/etc/hosts` and a unicast `.local` zone take precedence.
 //! If it fails or is slow, the mDNS query runs alongside it and the first usable result wins.
 //!
 //! Not responding keeps a node from opening a further port. Link-local addresses are ignored.
 
-pub mod message;
 mod query;
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,11 +17,11 @@ use std::time::{Duration, Instant};
 use self::query::Query;
 use crate::host::net::address::is_global;
 
-/// How long the system resolver runs before the first mDNS query.
-const SYSTEM_HEAD_START: Duration = Duration::from_millis(500);
+/// How long the unicast lookup runs before the first mDNS query.
+const UNICAST_HEAD_START: Duration = Duration::from_millis(500);
 
-/// Minimum time for the system resolver. It matters on a host that cannot send mDNS queries.
-const SYSTEM_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+/// Minimum time for the unicast lookup. It matters on a host that cannot send mDNS queries.
+const UNICAST_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
 /// The lookup fails after this many queries without a usable response.
 const QUERIES_MAX: usize = 3;
@@ -36,7 +35,7 @@ const ADDRESSES_MAX: usize = 8;
 const DEBIAN_HOSTNAME_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
 /// Whether `host` is in the `.local` domain.
-pub(crate) fn is_local_name(host: &str) -> bool {
+pub(super) fn is_local_name(host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     host.rsplit_once('.').is_some_and(|(_, domain)| domain.eq_ignore_ascii_case("local"))
 }
@@ -52,7 +51,7 @@ pub fn split_local_name(address: &str) -> Option<(&str, &str)> {
 /// unchanged. Blocks like [`lookup`].
 pub(crate) fn resolve_advertise_address(address: &str) -> Result<String, String> {
     let Some((name, port)) = split_local_name(address) else { return Ok(address.to_owned()) };
-    let found = lookup(name, Duration::ZERO);
+    let found = super::lookup(name, Duration::ZERO);
     let found =
         found.map_err(|err| format!("cannot resolve the advertise address {name}: {err}"))?;
     match found.into_iter().filter(|ip| is_global(*ip)).min_by_key(IpAddr::is_ipv6) {
@@ -66,13 +65,16 @@ pub(crate) fn resolve_advertise_address(address: &str) -> Result<String, String>
 }
 
 /// Returns at least one address of a `.local` name. Blocks for the duration of the mDNS queries, or
-/// for `dns_timeout` if that is longer and the system resolver has not finished.
-pub(crate) fn lookup(name: &str, dns_timeout: Duration) -> io::Result<Vec<IpAddr>> {
-    let deadline = Instant::now() + dns_timeout.max(SYSTEM_TIMEOUT_MIN);
-    let encoded = message::encode_name(name)
-        .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "it is not a valid host name"))?;
-    let mut system = SystemLookup::start(name)?;
-    if let Some(found) = system.wait(SYSTEM_HEAD_START) {
+/// for `dns_timeout` if that is longer and the unicast lookup has not finished.
+pub(super) fn lookup(
+    name: &str,
+    encoded: Vec<u8>,
+    dns_timeout: Duration,
+) -> io::Result<Vec<IpAddr>> {
+    let dns_timeout = dns_timeout.max(UNICAST_TIMEOUT_MIN);
+    let deadline = Instant::now() + dns_timeout;
+    let mut unicast = UnicastLookup::start(name, dns_timeout)?;
+    if let Some(found) = unicast.wait(UNICAST_HEAD_START) {
         return Ok(found);
     }
     let query = Query::open(encoded)?;
@@ -89,7 +91,7 @@ pub(crate) fn lookup(name: &str, dns_timeout: Duration) -> io::Result<Vec<IpAddr
                     found.push(ip);
                 }
             }
-            if let Some(found) = system.wait(Duration::ZERO) {
+            if let Some(found) = unicast.wait(Duration::ZERO) {
                 return Ok(found);
             }
         }
@@ -98,8 +100,8 @@ pub(crate) fn lookup(name: &str, dns_timeout: Duration) -> io::Result<Vec<IpAddr
             return Ok([v4, v6].concat());
         }
     }
-    let late = system.wait(deadline.saturating_duration_since(Instant::now()));
-    late.or_else(|| system.has_debian_entry.then(|| vec![DEBIAN_HOSTNAME_IP]))
+    let late = unicast.wait(deadline.saturating_duration_since(Instant::now()));
+    late.or_else(|| unicast.has_debian_entry.then(|| vec![DEBIAN_HOSTNAME_IP]))
         .ok_or_else(|| io::Error::new(ErrorKind::NotFound, failure(&query.interfaces, unusable)))
 }
 
@@ -122,19 +124,19 @@ fn failure(interfaces: &[String], unusable: Option<IpAddr>) -> String {
     }
 }
 
-/// A call of `getaddrinfo`, which cannot be cancelled. Its thread ends at the resolver's timeout.
-struct SystemLookup {
+/// A lookup in `/etc/hosts` and at the name servers. Its thread ends at the timeout.
+struct UnicastLookup {
     result: Receiver<Vec<IpAddr>>,
     has_debian_entry: bool,
 }
 
-impl SystemLookup {
-    fn start(name: &str) -> io::Result<Self> {
+impl UnicastLookup {
+    fn start(name: &str, timeout: Duration) -> io::Result<Self> {
         let (name, (sender, result)) = (name.to_owned(), mpsc::channel());
         thread::Builder::new().name("resolve".to_owned()).spawn(move || {
-            let found = (name.as_str(), 0).to_socket_addrs().into_iter().flatten();
+            let found = super::lookup_without_mdns(&name, timeout).unwrap_or_default();
             // The receiver is gone if mDNS was faster.
-            drop(sender.send(found.map(|it: SocketAddr| it.ip()).collect()));
+            drop(sender.send(found));
         })?;
         Ok(Self { result, has_debian_entry: false })
     }
@@ -145,7 +147,6 @@ impl SystemLookup {
         self.has_debian_entry = found.contains(&DEBIAN_HOSTNAME_IP);
         // systemd-resolved can return the link-local addresses of task links.
         found.retain(|ip| *ip != DEBIAN_HOSTNAME_IP && (ip.is_loopback() || is_global(*ip)));
-        found.truncate(ADDRESSES_MAX);
         (!found.is_empty()).then_some(found)
     }
 }

@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use nix::net::if_::if_nametoindex;
 use nix::poll::{PollFd, PollFlags};
 
-use super::message::{self, A, AAAA};
+use crate::host::dns::message::{self, A, AAAA};
 use crate::host::net::address;
 use crate::host::os::entropy;
 use crate::host::os::poll;
@@ -65,7 +65,8 @@ impl Query {
     pub(super) fn send(&self) {
         for (socket, group) in &self.sockets {
             let kind = if group.is_ipv4() { A } else { AAAA };
-            let result = socket.send_to(&message::encode_query(self.id, &self.name, kind), group);
+            let result =
+                socket.send_to(&message::encode_query(self.id, 0, &self.name, kind), group);
             log_err!(debug, result, "cannot send an mDNS query to {group}");
         }
     }
