@@ -152,6 +152,7 @@ fn checked_platforms(
 }
 
 /// With `requireImage`, refuses a new tag that the registry has not resolved and no node has.
+/// `registryFailed` means that the lookup did not show whether the image exists.
 pub(super) fn require(
     engine: &dyn Engine,
     request: &ApiRequest<'_>,
@@ -166,10 +167,12 @@ pub(super) fn require(
     {
         return Ok(());
     }
-    Err(ApiError::not_found(format!(
-        "no node has the image {tag}, and it was not pulled: correct its name, or use 'skep pull' \
-         or 'skep image load'"
-    )))
+    let advice = if request.query.flag("registryFailed") {
+        "its registry failed or cannot be reached: try again when the registry works, or use"
+    } else {
+        "it was not pulled: correct its name, or use 'skep pull' or"
+    };
+    Err(ApiError::not_found(format!("no node has the image {tag}, and {advice} 'skep image load'")))
 }
 
 /// The warning for a deploy that pins another image than the one loaded under the tag on this node.

@@ -99,10 +99,10 @@ impl Fetcher {
         let progress = Arc::clone(&self.progress);
         let fetch = cluster.map(|cluster| Fetch { cluster, name, cancelled, progress });
         let located = fetch.as_ref().ok_or_else(String::new).and_then(|fetch| {
-            let registry = || self.store.distribution(reference, credentials.as_ref()).ok();
+            let registry = || self.store.digest_for_task(reference, credentials.as_ref()).ok();
             let digest = match reference.digest() {
                 Some(digest) => digest,
-                None => fetch.resolve(|| registry().map(|it| it.digest))?,
+                None => fetch.resolve(registry)?,
             };
             Ok((fetch, digest, fetch.wait_for_turn(digest, report)?))
         });
@@ -130,7 +130,8 @@ impl Fetcher {
         pulled.map_err(|error| Box::new(FetchError { error, note }))
     }
 
-    /// The images that this node can send, or `only` the one with this digest. Blocks.
+    /// The images that this node can send, or `only` the one with this digest. That one has no
+    /// platforms if the node has only looked it up, and so can send only its manifests. Blocks.
     pub(crate) fn inventory(&self, only: Option<Digest>) -> Inventory {
         let mut holdings = self.store.inventory();
         holdings.retain(|it| only.is_none_or(|digest| it.digest == digest));
@@ -146,7 +147,18 @@ impl Fetcher {
             let created = created.map(jiff::Timestamp::as_second);
             HeldImage { digest, tags, platforms, bytes, loaded, original, created }
         };
-        let images = holdings.into_iter().take(IMAGES_MAX).map(held).collect();
+        let mut images: Vec<_> = holdings.into_iter().take(IMAGES_MAX).map(held).collect();
+        let looked_up =
+            only.filter(|it| images.is_empty() && self.store.cached_manifest(it, it).is_some());
+        images.extend(looked_up.map(|digest| HeldImage {
+            digest,
+            tags: Vec::new(),
+            platforms: Vec::new(),
+            bytes: 0,
+            loaded: false,
+            original: false,
+            created: None,
+        }));
         Inventory { images, free_bytes: disk_space(&self.directory).1 }
     }
 }

@@ -7,6 +7,7 @@ use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
 use super::registry::{RegistryConfig, Session};
 use super::store::ImageStore;
+use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 use crate::model::image::report::Distribution;
 
@@ -14,8 +15,8 @@ use crate::model::image::report::Distribution;
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ImageStore {
-    /// Resolves a reference at the registry without pulling it. Makes one attempt with short
-    /// timeouts, so that an offline site fails fast.
+    /// Resolves a reference at the registry without pulling it. Retries a status such as 429 as a
+    /// pull does, but not a registry that does not respond.
     ///
     /// # Errors
     /// The registry cannot be reached or does not have it.
@@ -25,24 +26,38 @@ impl ImageStore {
         credentials: Option<&Credentials>,
     ) -> Result<Distribution> {
         let reference = reference.clone().with_default_tag();
-        let config = self.single_attempt();
-        let session = Session::new(&self.inner, &config, &reference, credentials);
-        let fetched =
-            self.inner.unresponsive.guard(reference.domain(), || session.manifest(&reference))?;
-        let limits = &config.limits;
-        let what = format!("manifest of {reference}");
-        let platforms = match manifest::read_document(&fetched.bytes, &what, limits)? {
-            Document::Index(index) => index.into_iter().filter_map(|d| d.platform).collect(),
-            Document::Image(image) => {
-                let bytes = session.document(&image.config)?;
-                vec![manifest::read_configuration(&bytes, &what)?.platform]
-            }
-        };
-        Ok(Distribution {
-            media_type: fetched.media_type,
-            digest: fetched.digest,
-            size: fetched.bytes.len() as u64,
-            platforms,
+        self.look_up(&reference, credentials, true, |session| {
+            let fetched = session.manifest(&reference)?;
+            let what = format!("manifest of {reference}");
+            let platforms =
+                match manifest::read_document(&fetched.bytes, &what, self.inner.limits())? {
+                    Document::Index(index) => {
+                        index.into_iter().filter_map(|d| d.platform).collect()
+                    }
+                    Document::Image(image) => {
+                        let bytes = session.document(&image.config)?;
+                        vec![manifest::read_configuration(&bytes, &what)?.platform]
+                    }
+                };
+            Ok(Distribution {
+                media_type: fetched.media_type,
+                digest: fetched.digest,
+                size: fetched.bytes.len() as u64,
+                platforms,
+            })
+        })
+    }
+
+    /// Resolves the tag of a task. Makes one attempt, because another node may have the image, and
+    /// the pull retries otherwise.
+    pub(crate) fn digest_for_task(
+        &self,
+        reference: &Reference,
+        credentials: Option<&Credentials>,
+    ) -> Result<Digest> {
+        let reference = reference.clone().with_default_tag();
+        self.look_up(&reference, credentials, false, |session| {
+            Ok(session.manifest(&reference)?.digest)
         })
     }
 
@@ -60,24 +75,35 @@ impl ImageStore {
         if local.is_ok() || reference.digest().is_none() {
             return local.map(|image| image.config.volumes);
         }
-        let config = self.single_attempt();
-        let session = Session::new(&self.inner, &config, reference, credentials);
-        let what = format!("manifest of {reference}");
-        let root = self
-            .inner
-            .unresponsive
-            .guard(reference.domain(), || session.manifest(reference))?
-            .bytes;
-        let (_, image) = self
-            .inner
-            .choose_manifest(&root, &what, None, false, &|it| session.child_manifest(it))?;
-        Ok(manifest::read_configuration(&session.document(&image.config)?, &what)?.config.volumes)
+        self.look_up(reference, credentials, true, |session| {
+            let (root, what) =
+                (session.manifest(reference)?.bytes, format!("manifest of {reference}"));
+            let fetch = |child: &_| session.child_manifest(child);
+            let (_, image) = self.inner.choose_manifest(&root, &what, None, false, &fetch)?;
+            let bytes = session.document(&image.config)?;
+            Ok(manifest::read_configuration(&bytes, &what)?.config.volumes)
+        })
     }
 
-    pub(super) fn single_attempt(&self) -> RegistryConfig {
+    fn look_up<T>(
+        &self,
+        reference: &Reference,
+        credentials: Option<&Credentials>,
+        retries: bool,
+        requests: impl FnOnce(&Session<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.inner.unresponsive.guard(reference.domain(), |may_retry| {
+            let config = self.lookup_config(retries && may_retry);
+            requests(&Session::new(&self.inner, &config, reference, credentials))
+        })
+    }
+
+    /// Settings with which an offline site fails fast. `retries` applies to a status such as 429.
+    pub(super) fn lookup_config(&self, retries: bool) -> RegistryConfig {
         let base = &self.inner.registry;
         RegistryConfig {
-            attempts_max: 1,
+            attempts_max: if retries { base.attempts_max } else { 1 },
+            retries_transport_errors: false,
             connect_timeout: base.connect_timeout.min(DISTRIBUTION_TIMEOUT),
             read_timeout: base.read_timeout.min(DISTRIBUTION_TIMEOUT),
             ..base.clone()

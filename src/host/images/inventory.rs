@@ -82,6 +82,13 @@ impl ImageStore {
         holdings.collect()
     }
 
+    /// The index or manifest `root`, or a manifest that it lists, if a lookup has fetched it and no
+    /// pull has stored it yet.
+    #[must_use]
+    pub fn cached_manifest(&self, root: &Digest, manifest: &Digest) -> Option<Vec<u8>> {
+        self.inner.document_cache.manifest(root, manifest, self.inner.limits())
+    }
+
     /// Opens the document `root`, or a manifest, configuration or layer that it references.
     ///
     /// # Errors

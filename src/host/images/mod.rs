@@ -24,6 +24,7 @@ mod blobs;
 mod compare;
 mod decode;
 mod distribution;
+mod document_cache;
 mod documents;
 mod download;
 mod error;

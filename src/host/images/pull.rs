@@ -96,7 +96,7 @@ impl ImageStore {
     /// they fail to deliver.
     ///
     /// # Errors
-    /// As [`pull_for`](Self::pull_for). With peers, the error lists the failure of each source.
+    /// As [`pull_for`](Self::pull_for). If a peer fails, the error lists each source.
     pub fn pull_for_task(
         &self,
         reference: &Reference,
@@ -127,16 +127,16 @@ impl ImageStore {
             return self.pull_hello(request.platform, reference, progress);
         }
         // The registry most likely lacks a loaded image, so do not wait long for it.
-        let quick = request.copies.is_some_and(|it| it.loaded).then(|| self.single_attempt());
+        let quick = request.copies.is_some_and(|it| it.loaded).then(|| self.lookup_config(false));
         let config = quick.as_ref().unwrap_or(&self.inner.registry);
         let registry = Session::new(&self.inner, config, reference, request.credentials);
         let root = match request.copies {
             Some(copies) => Root::Digest(reference.digest().unwrap_or(copies.digest)),
             None => Root::Document(registry.manifest(reference)?.bytes),
         };
-        let peers = request.copies.map(|copies| copies.peers).unwrap_or_default();
         let request = Request { reference, ..*request };
-        let sources = Sources::new(&self.inner.registry, peers, registry, request.cancelled);
+        let sources =
+            Sources::new(&self.inner.registry, request.copies, registry, request.cancelled);
         let result = self.inner.pull(&request, root, &sources, progress);
         if result.as_ref().is_err_and(|e| !is_resumable(e)) {
             self.inner.collect_orphans()?;
@@ -224,6 +224,7 @@ impl Inner {
         let names = pulled_names(reference, root);
         let record = self.commit_with_root(image, Some((root, origin)), &names)?;
         drop(pins);
+        self.document_cache.remove(&[id, manifest_digest, root]);
         progress(PullEvent::new(None, format!("Digest: {root}")));
         let status = if before == Some(id) {
             format!("Status: Image is up to date for {reference}")

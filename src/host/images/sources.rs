@@ -108,6 +108,7 @@ impl Attempt {
 pub(super) struct Sources<'a> {
     config: &'a RegistryConfig,
     peers: &'a [&'a dyn Peer],
+    is_loaded: bool,
     /// For each peer, whether its last request failed. Such peers are tried last.
     failing: Vec<AtomicBool>,
     registry: Session<'a>,
@@ -136,13 +137,15 @@ enum Round {
 impl<'a> Sources<'a> {
     pub(super) fn new(
         config: &'a RegistryConfig,
-        peers: &'a [&'a dyn Peer],
+        copies: Option<&PeerCopies<'a>>,
         registry: Session<'a>,
         cancelled: &'a AtomicBool,
     ) -> Self {
+        let peers = copies.map(|it| it.peers).unwrap_or_default();
         Self {
             config,
             peers,
+            is_loaded: copies.is_some_and(|it| it.loaded),
             failing: peers.iter().map(|_| AtomicBool::new(false)).collect(),
             registry,
             has_peer_delivered: AtomicBool::new(false),
@@ -184,8 +187,12 @@ impl<'a> Sources<'a> {
                 continue;
             }
             if !can_retry {
-                let causes = self.describe(&statuses, registry_error.as_ref());
                 let is_not_found = statuses.iter().all(|status| status.is_not_found);
+                // The peers have only manifests or other platforms, so only the registry has failed.
+                if let Some(error) = registry_error.take_if(|_| is_not_found && !self.is_loaded) {
+                    return Err(error);
+                }
+                let causes = self.describe(&statuses, registry_error.as_ref());
                 return Err(ImageError::NoSource { causes, blob: blob.short(), is_not_found });
             }
             self.backoff(blob, retries)?;

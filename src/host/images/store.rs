@@ -13,6 +13,7 @@ use log::warn;
 
 use super::active_pulls::ActivePulls;
 use super::auth::CredentialCache;
+use super::document_cache::DocumentCache;
 use super::error::{ImageError, Result};
 use super::hello::HelloImage;
 use super::layers::top_first;
@@ -52,6 +53,7 @@ pub(super) struct Inner {
     pub(super) active_pulls: Mutex<ActivePulls>,
     pub(super) hello: Mutex<Option<HelloImage>>,
     pub(super) credentials: Mutex<CredentialCache>,
+    pub(super) document_cache: DocumentCache,
     pub(super) unresponsive: Unresponsive,
     pub(super) state: Mutex<State>,
     changed: Condvar,
@@ -115,6 +117,7 @@ impl ImageStore {
             active_pulls: Mutex::default(),
             hello: Mutex::new(None),
             credentials: Mutex::default(),
+            document_cache: DocumentCache::default(),
             unresponsive: Unresponsive::default(),
             state: Mutex::new(State::default()),
             changed: Condvar::new(),

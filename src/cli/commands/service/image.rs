@@ -19,7 +19,9 @@ pub(crate) enum Lookup {
     Done,
     /// The registry was not asked.
     Skipped,
-    /// The registry returned an error or could not be reached.
+    /// The registry does not have the image, or denies access to it.
+    NotFound,
+    /// The registry returned another error or could not be reached.
     Failed,
 }
 
@@ -30,7 +32,7 @@ impl Lookup {
         match self {
             Self::Done => String::new(),
             Self::Skipped => format!("{separator}imageLookup=skipped"),
-            Self::Failed => format!("{separator}imageLookup=failed"),
+            Self::NotFound | Self::Failed => format!("{separator}imageLookup=failed"),
         }
     }
 }
@@ -62,11 +64,15 @@ pub(crate) fn pin(
     let distribution = match query_registry(ctx, &container.image, auth) {
         Ok(distribution) => distribution,
         Err(CliError::Daemon { message, .. }) if message == LOADED_NOT_IN_REGISTRY => {
-            return Ok(Lookup::Failed);
+            return Ok(Lookup::NotFound);
         }
-        Err(CliError::Daemon { message, .. }) => return warn(ctx, &container.image, &message),
+        Err(CliError::Daemon { status, message }) => {
+            warn(ctx, &container.image, &message)?;
+            return Ok(if status == 404 { Lookup::NotFound } else { Lookup::Failed });
+        }
         Err(error @ CliError::BadJson(_)) => {
-            return warn(ctx, &container.image, &error.to_string());
+            warn(ctx, &container.image, &error.to_string())?;
+            return Ok(Lookup::Failed);
         }
         Err(error) => return Err(error),
     };
@@ -130,11 +136,10 @@ fn with_tag(image: &str) -> String {
 }
 
 /// Prints the start of Docker's warning and the cause. The daemon's response adds the consequence.
-fn warn(ctx: &mut Context, image: &str, cause: &str) -> Result<Lookup, CliError> {
+fn warn(ctx: &mut Context, image: &str, cause: &str) -> Result<(), CliError> {
     ctx.print_error(&format!(
         "image {image} could not be accessed on a registry to record\nits digest: {cause}"
-    ))?;
-    Ok(Lookup::Failed)
+    ))
 }
 
 #[cfg(test)]

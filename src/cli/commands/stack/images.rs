@@ -88,7 +88,8 @@ impl<'a> Images<'a> {
         }
         let lookup = self.look_up(ctx, &mut spec.task_template, name, auth)?;
         let required = if lookup == Lookup::Done { "" } else { required };
-        check(spec, &(lookup.parameter('?') + required))
+        let cause = if is_required && lookup == Lookup::Failed { "&registryFailed=1" } else { "" };
+        check(spec, &(lookup.parameter('?') + required + cause))
     }
 
     fn look_up(

@@ -3,8 +3,7 @@
 //! **Invariant:** a node serves the blobs of an image only if a manager has authorized that for
 //! the caller.
 
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{Cursor, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
@@ -100,18 +99,23 @@ async fn send_blob(
     chunks: &Sender<ExecMessage>,
 ) -> Result<(), String> {
     let store = Arc::clone(&shared.images.fetcher.store);
-    let mut file = smol::unblock(move || -> Result<File, String> {
+    let mut file = smol::unblock(move || -> Result<Box<dyn Read + Send>, String> {
+        if let Some(bytes) = store.cached_manifest(&request.image, &request.blob) {
+            let mut cursor = Cursor::new(bytes);
+            cursor.set_position(request.offset);
+            return Ok(Box::new(cursor));
+        }
         let opened = store.open_blob(&request.image, &request.blob);
         let mut file = opened.map_err(|err| error_chain::format(&err))?;
         file.seek(SeekFrom::Start(request.offset)).map_err(|err| err.to_string())?;
-        Ok(file)
+        Ok(Box::new(file))
     })
     .await?;
     loop {
         let read;
         (file, read) = smol::unblock(move || {
             let mut bytes = Vec::with_capacity(4 * EXEC_BYTES_MAX);
-            let read = (&file).take(4 * EXEC_BYTES_MAX as u64).read_to_end(&mut bytes);
+            let read = (&mut file).take(4 * EXEC_BYTES_MAX as u64).read_to_end(&mut bytes);
             (file, read.map(|_| bytes))
         })
         .await;

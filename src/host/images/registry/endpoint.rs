@@ -155,9 +155,12 @@ impl<'a> Endpoint<'a> {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let caller_retries = match *failure.error {
-                ImageError::Transport { .. } => request.start > 0,
-                _ => request.is_head,
+            // The caller resumes a download, and follows a failed HEAD with a GET.
+            let may_retry = match *failure.error {
+                ImageError::Transport { .. } => {
+                    self.config.retries_transport_errors && request.start == 0
+                }
+                _ => !request.is_head,
             };
             let backoff = self.config.backoff.saturating_mul(1 << attempt.min(16));
             let delay = failure.retry_after.unwrap_or(backoff.min(BACKOFF_MAX));
@@ -165,7 +168,7 @@ impl<'a> Endpoint<'a> {
             waited = waited.saturating_add(delay);
             let is_last = attempt >= self.config.attempts_max
                 || (failure.retry_after.is_some() && waited > BACKOFF_MAX);
-            if !failure.is_transient || caller_retries || is_last || self.is_mirror() {
+            if !failure.is_transient || !may_retry || is_last || self.is_mirror() {
                 return Err(*failure.error);
             }
             debug!("{}: retrying in {delay:?}", failure.error);

@@ -3,7 +3,7 @@
 //! never receives credentials.
 //!
 //! Docker Hub counts each GET of a manifest against its rate limit, but not a HEAD. A session
-//! therefore does not GET a document that the store already has.
+//! therefore does not GET a document that the store or its document cache already has.
 //!
 //! The HTTP agents are dropped with their session, so an idle node holds no connections or root
 //! certificates, and each pull reads the certificate files again.
@@ -20,7 +20,7 @@ mod tls;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use log::warn;
 use ureq::Body;
@@ -64,6 +64,8 @@ pub struct RegistryConfig {
     pub parallel_max: usize,
     /// Maximum attempts without progress for one request or download.
     pub attempts_max: u32,
+    /// Whether a request is also retried after a timeout or a broken connection.
+    pub retries_transport_errors: bool,
     /// Delay before the first retry. Doubles with each further retry.
     pub backoff: Duration,
     /// Covers DNS lookup, connect and TLS handshake.
@@ -95,6 +97,7 @@ impl Default for RegistryConfig {
             system_ca_files: SYSTEM_CA_FILES.map(PathBuf::from).into(),
             parallel_max: 3,
             attempts_max: 5,
+            retries_transport_errors: true,
             backoff: Duration::from_secs(1),
             connect_timeout: Duration::from_secs(15),
             read_timeout: Duration::from_secs(30),
@@ -209,6 +212,7 @@ impl<'a> Session<'a> {
             let bytes = read_body(self.config, &request, endpoint.send(&request)?, max)?;
             let (actual, size) = (digest_of(&bytes), bytes.len() as u64);
             super::blobs::verify(&what, descriptor.digest, descriptor.size, actual, size)?;
+            self.cache(actual, &bytes);
             Ok(bytes)
         })
     }
@@ -271,9 +275,14 @@ impl<'a> Session<'a> {
         self.mirrors.get(self.current.load(Ordering::Relaxed)).unwrap_or(&self.registry)
     }
 
-    /// A verified document from the store. A damaged one counts as missing.
+    /// A verified document from the cache or the store. A damaged one counts as missing.
     fn stored(&self, digest: &Digest) -> Option<Vec<u8>> {
-        self.store.read_blob(digest).ok()
+        let cached = self.store.document_cache.get(&self.familiar_name, digest);
+        cached.or_else(|| self.store.read_blob(digest).ok())
+    }
+
+    fn cache(&self, digest: Digest, bytes: &[u8]) {
+        self.store.document_cache.insert(Instant::now(), &self.familiar_name, digest, bytes);
     }
 
     /// Resolves `name` with a HEAD request, and returns the document if the store has it.
@@ -321,6 +330,7 @@ impl<'a> Session<'a> {
             // A wrong mirror URL may serve a web page with status 200.
             manifest::read_document(&bytes, &what, limits)?;
         }
+        self.cache(actual, &bytes);
         Ok(FetchedManifest { bytes, digest: actual, media_type })
     }
 }
