@@ -3,16 +3,14 @@
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
 use skep::host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
 
 use super::pull::{certificates, pull};
 use super::registry::Registry;
-use super::{TempDir, config, enter_private_network, run};
+use super::{TempDir, config, enter_private_network, replace_file, run};
 use crate::node::WAIT_TIMEOUT;
 
 #[test]
@@ -24,11 +22,7 @@ fn silent_ipv6_addresses_do_not_stall_a_pull() {
     run("sh", &["-c", commands]);
     let dir = TempDir::new();
     let hosts: String = (2..10).map(|n| format!("2001:db8::{n} hub.test\n")).collect();
-    fs::write(dir.path("hosts"), hosts + "10.99.0.1 hub.test\n").unwrap();
-    unshare(CloneFlags::CLONE_NEWNS).unwrap();
-    let none = None::<&str>;
-    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
-    mount(Some(&dir.path("hosts")), "/etc/hosts", none, MsFlags::MS_BIND, none).unwrap();
+    replace_file(&dir, "/etc/hosts", &(hosts + "10.99.0.1 hub.test\n"));
     let registry = Registry::start_at("10.99.0.1:0", "", "");
     let host = format!("hub.test:{}", registry.address.port());
     let first = host.to_socket_addrs().unwrap().next().unwrap();
@@ -45,7 +39,7 @@ fn silent_ipv6_addresses_do_not_stall_a_pull() {
 }
 
 /// Starts a CONNECT proxy that reports the target of each tunnel.
-fn start_proxy() -> (SocketAddr, mpsc::Receiver<String>) {
+pub(super) fn start_proxy() -> (SocketAddr, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, (sender, targets)) = (listener.local_addr().unwrap(), mpsc::channel());
     thread::spawn(move || {

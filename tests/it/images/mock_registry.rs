@@ -80,7 +80,7 @@ impl MockResponse {
 
 type Handler = dyn Fn(&Request, usize) -> MockResponse + Send + Sync;
 
-/// Serves on loopback, with one thread per connection, until the process exits.
+/// Serves with one thread per connection, until the process exits.
 pub(super) struct MockRegistry {
     pub(super) address: SocketAddr,
     log: Arc<Mutex<Vec<Request>>>,
@@ -92,7 +92,14 @@ impl MockRegistry {
     pub(super) fn start(
         handler: impl Fn(&Request, usize) -> MockResponse + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        Self::start_at("127.0.0.1:0", handler)
+    }
+
+    pub(super) fn start_at(
+        address: &str,
+        handler: impl Fn(&Request, usize) -> MockResponse + Send + Sync + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind(address).unwrap();
         let address = listener.local_addr().unwrap();
         let log = Arc::new(Mutex::new(Vec::new()));
         let (handler, shared): (Arc<Handler>, _) = (Arc::new(handler), log.clone());

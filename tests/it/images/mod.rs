@@ -6,11 +6,13 @@ mod certs;
 mod commands;
 mod connect;
 mod crash;
+mod deploy;
 mod layouts;
 mod load;
 mod malformed;
 mod mirror;
 mod mock_registry;
+mod name_servers;
 mod partial;
 mod peers;
 mod platforms;
@@ -30,6 +32,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, setns, unshare};
 use skep::base::collections::BTreeMap;
 use skep::host::images::{ImageStore, Limits, RegistryConfig, host_platform};
 
@@ -78,9 +82,24 @@ fn config() -> RegistryConfig {
 
 /// Moves this thread to a new network namespace that has the non-loopback address 10.99.0.1.
 fn enter_private_network() {
-    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+    unshare(CloneFlags::CLONE_NEWNET).unwrap();
     run("ip", &["link", "set", "lo", "up"]);
     run("ip", &["address", "add", "10.99.0.1/32", "dev", "lo"]);
+}
+
+/// Moves this thread to a node's network namespace.
+fn enter_network_of(node: &crate::node::Node) {
+    let netns = fs::File::open(format!("/run/netns/{}", node.netns)).unwrap();
+    setns(netns, CloneFlags::CLONE_NEWNET).unwrap();
+}
+
+/// Moves this thread to a new mount namespace in which the file at `path` has this text.
+fn replace_file(dir: &TempDir, path: &str, text: &str) {
+    let (replacement, none) = (dir.path("replacement"), None::<&str>);
+    fs::write(&replacement, text).unwrap();
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+    mount(Some(&replacement), path, none, MsFlags::MS_BIND, none).unwrap();
 }
 
 fn open(root: &Path) -> ImageStore {
