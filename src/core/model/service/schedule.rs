@@ -78,7 +78,11 @@ impl Schedule {
 
     fn cron(&self) -> Result<Cron, String> {
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
+        // Vixie cron requires both day and weekday if either begins with `*`, even with a step.
+        let fields: Vec<_> = self.expression.split_whitespace().collect();
+        let needs_both = matches!(fields[..], [_, _, day, _, weekday]
+            if day.starts_with('*') || weekday.starts_with('*'));
+        let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard).dom_and_dow(needs_both);
         parser.build().parse(&self.expression).map_err(|error| error.to_string())
     }
 }
@@ -136,6 +140,37 @@ mod tests {
             let time: Timestamp = format!("{after}Z").parse().unwrap();
             let found = berlin(expression).next_after(Wall(time.as_microsecond().unsigned_abs()));
             assert_eq!(found.unwrap().to_string(), format!("{next}:00Z"), "{expression} {after}");
+        }
+    }
+
+    #[test]
+    fn day_and_weekday_must_both_match_if_either_begins_with_a_star() {
+        // This day is a Friday.
+        let start: Timestamp = "2027-01-01T00:00:00Z".parse().unwrap();
+        for (day, weekday, dates) in [
+            ("*", "*", "01-01 01-02 01-03"),
+            ("*", "mon", "01-04 01-11 01-18"),
+            ("5", "*", "01-05 02-05 03-05"),
+            ("*/10", "*", "01-01 01-11 01-21"),
+            ("*", "*/3", "01-02 01-03 01-06"),
+            ("1-7", "*/7", "01-03 02-07 03-07"),
+            ("5", "*/1", "01-05 02-05 03-05"),
+            ("*/2", "mon", "01-11 01-25 02-01"),
+            ("*/10", "*/7", "01-31 02-21 03-21"),
+            ("*/20,4", "mon", "01-04 02-01 03-01"),
+            ("*,4", "mon", "01-04 01-11 01-18"),
+            // Neither field begins with a star.
+            ("5", "mon", "01-04 01-05 01-11"),
+            ("1-31/2", "mon", "01-01 01-03 01-04"),
+            ("4,*/20", "mon", "01-01 01-04 01-11"),
+            ("5", "0-7/7", "01-03 01-05 01-10"),
+        ] {
+            let schedule = berlin(&format!(" 0 3  {day} *\t{weekday}"));
+            let mut time = Wall(start.as_microsecond().unsigned_abs());
+            for date in dates.split(' ') {
+                time = schedule.next_after(time).unwrap();
+                assert_eq!(time.to_string(), format!("2027-{date}T02:00:00Z"), "{day} {weekday}");
+            }
         }
     }
 
