@@ -6,6 +6,11 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// How to get a newer runc. A distribution's own package may never reach a fixed release.
+pub(super) const RUNC_ADVICE: &str = "if your distribution has no newer package, install a \
+    release from https://github.com/opencontainers/runc/releases as /usr/local/sbin/runc, and \
+    restart skep";
+
 /// A container runtime error.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
@@ -32,7 +37,7 @@ pub enum RuntimeError {
         source: io::Error,
     },
     /// runc is too old.
-    #[error("runc {found} is too old: {minimum} or newer is needed (upgrade the package runc)")]
+    #[error("runc {found} is too old: {minimum} or newer is needed ({RUNC_ADVICE})")]
     OldRunc {
         /// The version that `runc --version` reported.
         found: String,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 
-use super::error::{IoContext, RuntimeError};
+use super::error::{IoContext, RUNC_ADVICE, RuntimeError};
 use super::prepare::PATH;
 use crate::host::os::child::{self, ChildError};
 
@@ -97,12 +97,10 @@ impl RuncVersion {
         if names.is_empty() {
             return None;
         }
-        let caveat = match self.debian {
-            Some(_) => " unless Debian has fixed them in this revision",
-            None => "",
-        };
+        // The version does not show backported fixes, nor always that a distribution built it.
         Some(format!(
-            "runc {} has known container escape vulnerabilities ({}){caveat}: upgrade runc",
+            "runc {} has known container escape vulnerabilities ({}) unless its package's changelog \
+             lists them as fixed: {RUNC_ADVICE}",
             self.text,
             names.join(", ")
         ))
@@ -262,6 +260,22 @@ mod tests {
             assert_eq!(version(good, "x").warning(), None, "{good}");
         }
         assert!(version("1.3.2", "x").warning().is_some());
+    }
+
+    #[test]
+    fn advice_allows_for_backports_and_names_a_source() {
+        let source = "github.com/opencontainers/runc/releases";
+        for (text, commit) in [
+            ("1.1.5+ds1", "1.1.5+ds1-1+deb12u1"),
+            ("1.1.15+ds1", "1.1.15+ds1-2+b4"),
+            ("1.1.12-0ubuntu3.1", ""),
+            ("1.2.5", ""),
+        ] {
+            let warning = version(text, commit).warning().unwrap();
+            assert!(warning.contains("changelog") && warning.contains(source), "{warning}");
+        }
+        let too_old = RuntimeError::OldRunc { found: "1.0.0".into(), minimum: VERSION_MIN_TEXT };
+        assert!(too_old.to_string().contains(source), "{too_old}");
     }
 
     #[test]
