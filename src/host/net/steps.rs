@@ -155,6 +155,9 @@ impl Setup<'_> {
         }
         sysctl::set_if_exists(&format!("ipv6/conf/{}/disable_ipv6", link.name), "1")
             .map_err(NetError::Sysctl)?;
+        // Avahi joins its group on every multicast interface that has an address. Linux allows 20
+        // memberships per socket, so tasks would leave none for the LAN.
+        self.check(host.disable_multicast(link))?;
         self.check(host.add_address(link, self.endpoint.gateway, true))?;
         self.check(host.set_up(link))?;
         let mac = task_mac(self.task.addresses[0].address);

@@ -17,6 +17,7 @@ const IFINFOMSG_LEN: usize = 16;
 /// Flags of a link (`IFF_*`).
 const UP: u32 = 1;
 const LOOPBACK: u32 = 8;
+const MULTICAST: u32 = 0x1000;
 
 /// `IF_LINK_MODE_DORMANT` and `IF_OPER_DORMANT`.
 const MODE_DORMANT: u8 = 1;
@@ -123,6 +124,12 @@ impl Socket {
         let request = Request::new(RTM_SETLINK, &ifinfomsg(link.index, flags, UP));
         let operation = format!("bring the link {} {state}", link.name);
         self.change(&operation, request, 0)
+    }
+
+    /// Clears an interface's multicast flag.
+    pub(crate) fn disable_multicast(&mut self, link: &Link) -> Result<()> {
+        let request = Request::new(RTM_SETLINK, &ifinfomsg(link.index, 0, MULTICAST));
+        self.change(&format!("disable multicast on the link {}", link.name), request, 0)
     }
 
     /// Sets an interface's MTU.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::lan_discovery::bind_in;
 use super::{Cluster, address};
+use crate::budgets::rounds;
 use crate::busybox::busybox_archive;
 use crate::install::script;
 use crate::node::{Node, quoted_skep, run_checked};
@@ -104,6 +105,48 @@ fn join_and_advertise_address_use_mdns_while_dns_is_dead() {
     // The session then uses the manager's advertised IPv4 address.
     cluster.wait_state(0, 1, "ready");
     second.ok(&["leave"]);
+}
+
+/// Waits until the first node responds to the second node's IPv4 query for `pi1.local`.
+fn wait_for_name(cluster: &Cluster, when: &str) {
+    let socket = bind_in(&cluster.nodes[1].netns, "0.0.0.0:0");
+    socket.set_read_timeout(Some(Duration::from_millis(200))).expect("socket");
+    cluster.nodes[0].wait(&format!("pi1.local resolves {when}"), || {
+        let query = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03pi1\x05local\0\0\x01\0\x01";
+        socket.send_to(query, "224.0.0.251:5353").expect("query");
+        let mut response = [0; 512];
+        let length = socket.recv(&mut response).ok()?;
+        response[..length].ends_with(&[10, 9, 0, 1]).then_some(())
+    });
+}
+
+#[test]
+fn node_with_many_tasks_keeps_its_name() {
+    let mut cluster = Cluster::new(2);
+    let shell = |node: &Node, text: &str| run_checked(node.command("sh").args(["-ec", text]));
+    let (node, tasks, memberships) = (&cluster.nodes[0], rounds(3, 50), rounds(2, 20));
+    shell(node, &format!("echo {memberships} >/proc/sys/net/ipv4/igmp_max_memberships"));
+    node.ok(&["init", "--advertise-addr", &address(0)]);
+    shell(node, "ip -4 addr flush dev eth0");
+    let avahi = Avahi::start(node, "pi1", "");
+    let replicas = tasks.to_string();
+    node.ok(&["service", "create", "-d", "--name", "web", "--replicas", &replicas, "skep/hello"]);
+    node.wait_running("web", tasks);
+    shell(node, &format!("ip addr add {}/24 dev eth0", address(0)));
+    wait_for_name(&cluster, "when eth0 gets its address after the tasks");
+
+    drop(avahi);
+    let avahi = Avahi::start(node, "pi1", "");
+    wait_for_name(&cluster, "after a restart of Avahi");
+
+    // Release 0.7.0 leaves the links of its tasks in this state.
+    drop(avahi);
+    let node = &mut cluster.nodes[0];
+    node.stop_daemon();
+    shell(node, "ip -br link | grep -o '^sk[^@]*' | xargs -n 1 ip link set multicast on dev");
+    node.start_daemon();
+    let _avahi = Avahi::start(node, "pi1", "");
+    wait_for_name(&cluster, "after an upgrade");
 }
 
 #[test]
