@@ -111,6 +111,7 @@ impl Runtime {
 
     /// Removes the runtime's parent cgroup after the last task is gone.
     pub fn purge(&self) {
+        self.wait_for_scratch_container();
         self.cgroups.remove_parent();
     }
 

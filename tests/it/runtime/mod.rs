@@ -234,7 +234,7 @@ fn write_runc_wrapper(base: &Path) -> PathBuf {
          echo \"$*\" >> {base}/runc-calls\n\
          for word in \"$@\"; do\n\
            [ -e \"{base}/slow-$word\" ] && sleep 2\n\
-           [ -e \"{base}/hang-$word\" ] && sh -c 'sleep 1000; : hangs for {base}'\n\
+           [ -e \"{base}/hang-$word\" ] && sh -c 'while sleep 0.2; do :; done; : hangs for {base}'\n\
          done\n\
          exec /usr/sbin/runc \"$@\"\n"
     );

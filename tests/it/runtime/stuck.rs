@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep::host::runtime::DiscoveredState;
 
-use super::{RuntimeFixture, shim_pid, task, wait_until};
+use super::{RuntimeFixture, TIMEOUT, shim_pid, task, wait_until};
 use crate::budgets::time_budget;
 
 /// Suspends a task's shim with SIGSTOP.
@@ -274,4 +274,23 @@ fn the_runc_that_was_checked_is_the_one_that_runs() {
         assert!(calls.contains(subcommand), "{calls}");
     }
     fixture.reopen();
+}
+
+#[test]
+fn purge_waits_for_the_scratch_container_of_a_probe() {
+    let fixture = RuntimeFixture::new();
+    fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    fixture.hang_runc("create", true);
+    std::thread::scope(|scope| {
+        scope.spawn(|| fixture.runtime().run_health_check(task(1), &["true".into()], TIMEOUT));
+        wait_until("runc hangs", || !fixture.hung_runcs().is_empty());
+        let purging = scope.spawn(|| {
+            fixture.runtime().purge();
+            fixture.config.exec_root.join("seccomp").exists()
+        });
+        for (pid, _) in fixture.hung_runcs() {
+            kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+        }
+        assert!(!purging.join().unwrap(), "the scratch container outlasted the purge");
+    });
 }

@@ -109,6 +109,11 @@ impl Runtime {
         }
     }
 
+    /// Waits until no probe uses the scratch container. A probe may outlast its task.
+    pub(in crate::host::runtime) fn wait_for_scratch_container(&self) {
+        drop(self.seccomp_filters.0.lock());
+    }
+
     fn scratch_bundle(&self) -> PathBuf {
         self.config.exec_root.join(SCRATCH)
     }
