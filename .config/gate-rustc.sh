@@ -1,9 +1,16 @@
 #!/bin/sh
-# Runs rustc with the optimisation levels of single targets, which a Cargo profile cannot set.
+# Compiles a target of the workspace, with settings that a Cargo profile cannot express.
+#
+# Clippy is the compiler, so linting needs no second pass over the source. It generates slower code,
+# so rustc compiles the two libraries; their unit tests contain all their code.
 case " $* " in
   # Optimising these unit tests would take longer than running them.
-  *" --crate-name skep_core "*" --test "*) exec "$@" -C opt-level=0 -C codegen-units=16 ;;
+  *" --crate-name skep_core "*" --test "*) exec clippy-driver "$@" -C opt-level=0 -C codegen-units=16 ;;
+  *" --crate-name skep"*" --crate-type lib "*) exec "$@" ;;
   # This small test scans every source file several times.
-  *" --crate-name tidy "*) exec "$@" -C opt-level=2 ;;
+  *" --crate-name tidy "*) exec clippy-driver "$@" -C opt-level=1 ;;
+  # The gate only lints this program. libFuzzer would provide its main function.
+  *" --crate-name fuzz "*) exec clippy-driver "$@" -C link-arg=-Wl,--unresolved-symbols=ignore-all ;;
+  *" --crate-name "[a-z]*) exec clippy-driver "$@" ;;
   *) exec "$@" ;;
 esac

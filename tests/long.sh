@@ -40,7 +40,7 @@ stage_fuzz() { tests/long/fuzz/run.sh; }
 stage_sabotage() { tests/long/sabotage/run.sh; }
 
 # Every case of the sweeps, of which the gate runs a sample.
-stage_sweeps() { SOAK=1 tests/run.sh units integration serial; }
+stage_sweeps() { SOAK=1 SEEDS=40 PROPTEST_CASES=256 tests/run.sh simulation units integration serial; }
 
 # The kill loops of the integration tests, ROUNDS times with other seeds.
 stage_kills() {

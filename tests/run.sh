@@ -8,14 +8,18 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-all=(format shell javascript build lints simulation layout units integration serial systemd harness)
+# `lints` compiles the unit tests while the stages before `units` wait for their nodes.
+all=(format shell javascript build simulation lints layout serial systemd harness integration units)
 # These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
 background=(shell javascript lints simulation)
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
 timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 30m)
 
-gate_cargo() { cargo "$1" --config .config/gate.toml --locked --quiet "${@:2}"; }
+# rustc's allocator reads MALLOC_CONF. Huge pages save it most of its page faults.
+gate_cargo() {
+  MALLOC_CONF=thp:always cargo "$1" --config .config/gate.toml --locked --quiet --features skep/fuzzing "${@:2}"
+}
 
 # Prints the test executables of the targets that the cargo arguments select.
 test_binaries() {
@@ -26,7 +30,8 @@ test_binaries() {
 # Runs a test executable with the variables that cargo would set. Logs all output and prints
 # everything except the lines of passed tests.
 run_tests() {
-  CARGO_MANIFEST_DIR=$top PROPTEST_RNG_SEED=1 "${timed_runner[@]}" "$@" -Z unstable-options --report-time |
+  CARGO_MANIFEST_DIR=$top PROPTEST_RNG_SEED=1 PROPTEST_CASES=${PROPTEST_CASES:-48} \
+    "${timed_runner[@]}" "$@" -Z unstable-options --report-time |
     tee -a "$out/tests.log" | sed -u '/ \.\.\. ok <[0-9.]*s>$/d'
 }
 
@@ -35,8 +40,7 @@ stage_format() { find src tests -name '*.rs' -exec rustfmt --check {} +; }
 
 # Later stages run the executables directly: cargo would wait for the background stages' build lock.
 stage_build() {
-  gate_cargo test --no-run --lib --bins --test tidy --test it
-  test_binaries --lib --bins >"$out/units.path"
+  gate_cargo test --no-run --test tidy --test it
   test_binaries --test tidy >"$out/tidy.path"
   test_binaries --test it >"$out/it.path"
 }
@@ -48,6 +52,7 @@ stage_layout() {
 
 stage_units() {
   local binary binaries
+  test_binaries --lib --bins >"$out/units.path"
   mapfile -t binaries <"$out/units.path"
   [[ ${binaries[*]} = */deps/skep_core-* ]] || die "cargo did not build the unit tests of skep-core"
   for binary in "${binaries[@]}"; do run_tests tests/lib/isolate.sh "$binary"; done
@@ -68,7 +73,12 @@ stage_javascript() {
   "$NODE_MODULES/.bin/tsc" --project .config/tsconfig.json
 }
 
-stage_lints() { gate_cargo clippy --all-targets --features skep/fuzzing -- -D warnings; }
+# Clippy is the compiler (.config/gate-rustc.sh). cargo repeats the warnings of targets that are already built.
+stage_lints() {
+  gate_cargo test --no-run --all-targets
+  gate_cargo test --no-run --all-targets --message-format json >"$out/lints.json"
+  ! grep -q '^{"reason":"compiler-message"' "$out/lints.json" || die "fix the warnings above"
+}
 
 stage_simulation() { gate_cargo test --test sim; }
 
@@ -126,7 +136,7 @@ finish() {
 requested=" ${*:-${all[*]}} "
 for name; do
   [[ " ${all[*]} " = *" $name "* ]] || die "usage: tests/run.sh [STAGE…]    STAGE is one of: ${all[*]}"
-  case $name in layout | units | integration | serial | systemd) requested+="build " ;; esac
+  case $name in layout | integration | serial | systemd) requested+="build " ;; esac
 done
 
 need_root tests/run.sh

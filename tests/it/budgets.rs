@@ -1,4 +1,4 @@
-//! What `tests/long.sh` adds to the integration tests: full-length loops and time budgets.
+//! What `tests/long.sh` adds to the integration tests: whole sweeps, long loops and time budgets.
 
 use std::time::Duration;
 
@@ -10,6 +10,14 @@ pub(crate) fn is_soak() -> bool {
 /// The length of a loop that repeats one scenario.
 pub(crate) fn rounds(short: usize, full: usize) -> usize {
     if is_soak() { full } else { short }
+}
+
+/// Every `step`th case of a sweep, or all of them with `SOAK`.
+pub(crate) fn sample<T>(
+    step: usize,
+    cases: impl IntoIterator<Item = T>,
+) -> impl Iterator<Item = T> {
+    cases.into_iter().step_by(rounds(step, 1))
 }
 
 /// Fails if `TIME_BUDGETS` is set and an operation exceeded its budget.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use skep::base::collections::BTreeMap;
 use skep::base::rng::Rng;
 
-use crate::budgets::{rounds, time_budget};
+use crate::budgets::{rounds, sample, time_budget};
 use crate::node::{Node, WAIT_TIMEOUT, run_checked};
 use crate::service::task_pid;
 
@@ -147,7 +147,7 @@ fn kills_at_random_moments_lose_and_duplicate_nothing() {
     let steady = pids(&node, "steady");
     let before = node_resources(&node);
     let mut acknowledged = 1;
-    for round in 0..rounds(10, 50) {
+    for round in 0..rounds(4, 50) {
         // In some rounds the daemon is killed while a second service is being scaled.
         let target = 1 + rng.below(4);
         if round == 0 {
@@ -207,18 +207,9 @@ until [ -z "$(curl -sf --unix-socket "$2" http://localhost/tasks | grep tried:1)
 until "$1" image rm tried:1; do sleep 0.05; done
 "#;
 
+/// `POINT` selects one fail point.
 #[test]
-fn even_fail_points_are_survived() {
-    survive_fail_points(0);
-}
-
-#[test]
-fn odd_fail_points_are_survived() {
-    survive_fail_points(1);
-}
-
-/// Crashes the daemon at every second fail point, so that the two halves can run in parallel.
-fn survive_fail_points(first: usize) {
+fn fail_points_are_survived() {
     let mut node = Node::swarm();
     node.ok(&["service", "create", "-q", "-d", "--name", "steady", "-p", "8080:80", "skep/hello"]);
     node.wait_running("steady", 1);
@@ -228,7 +219,8 @@ fn survive_fail_points(first: usize) {
     let before = node_resources(&node);
     let mut unreached = Vec::new();
     let only = std::env::var("POINT").ok();
-    for point in skep::host::os::failpoint::Point::ALL.iter().skip(first).step_by(2) {
+    let step = if only.is_some() { 1 } else { 7 };
+    for point in sample(step, skep::host::os::failpoint::Point::ALL) {
         if only.as_ref().is_some_and(|only| only != point.name()) {
             continue;
         }

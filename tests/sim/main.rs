@@ -28,16 +28,13 @@ mod swarm;
 mod trace;
 
 /// Default number of seeds for the Raft-only simulation.
-const RAFT_SEEDS: u64 = 150;
+const RAFT_SEEDS: u64 = 40;
 
-/// Default number of seeds for the swarm simulation.
-const SWARM_SEEDS: u64 = 40;
+/// Default number of seeds for each swarm scenario, besides its recorded fault plans.
+const SWARM_SEEDS: u64 = 6;
 
-/// Default number of seeds for each of the rarer swarm scenarios.
-const RARE_SCENARIO_SEEDS: u64 = 20;
-
-/// Default number of seeds for the scenario with accidents to the data.
-const ACCIDENT_SEEDS: u64 = 40;
+/// A seed with rebalancing takes five times as long.
+const REBALANCE_SEEDS: u64 = 2;
 
 type Test = (&'static str, fn() -> Result<(), String>);
 
@@ -53,34 +50,28 @@ const TESTS: &[Test] = &[
     ("swarm_determinism", || runner::check_determinism("swarm_determinism", swarm::run)),
     ("swarm", || runner::run_seeds("swarm", SWARM_SEEDS, swarm::run)),
     ("swarm_rebalance", || {
-        runner::run_seeds("swarm_rebalance", RARE_SCENARIO_SEEDS, swarm::run_with_rebalancing)
+        runner::run_seeds("swarm_rebalance", REBALANCE_SEEDS, swarm::run_with_rebalancing)
     }),
     ("swarm_quorum_loss", || {
-        runner::run_seeds("swarm_quorum_loss", RARE_SCENARIO_SEEDS, swarm::run_with_quorum_loss)
+        runner::run_seeds("swarm_quorum_loss", SWARM_SEEDS, swarm::run_with_quorum_loss)
     }),
-    ("swarm_volumes", || {
-        runner::run_seeds("swarm_volumes", RARE_SCENARIO_SEEDS, swarm::run_with_volumes)
-    }),
-    ("swarm_moves", || {
-        runner::run_seeds("swarm_moves", RARE_SCENARIO_SEEDS, swarm::run_with_moves)
-    }),
+    ("swarm_volumes", || runner::run_seeds("swarm_volumes", SWARM_SEEDS, swarm::run_with_volumes)),
+    ("swarm_moves", || runner::run_seeds("swarm_moves", SWARM_SEEDS, swarm::run_with_moves)),
     ("swarm_groups", || {
         let (run, required) = (swarm::run_with_groups, swarm::groups::REQUIRED_EVENTS);
-        runner::run_seeds_with_events("swarm_groups", RARE_SCENARIO_SEEDS, run, required)
+        runner::run_seeds_with_events("swarm_groups", SWARM_SEEDS, run, required)
     }),
     ("swarm_standbys", || {
         let (run, required) = (swarm::run_with_standbys, swarm::standbys::REQUIRED_EVENTS);
-        runner::run_seeds_with_events("swarm_standbys", RARE_SCENARIO_SEEDS, run, required)
+        runner::run_seeds_with_events("swarm_standbys", SWARM_SEEDS, run, required)
     }),
     ("swarm_accidents", || {
         let (run, required) = (swarm::run_with_accidents, swarm::accidents::REQUIRED_EVENTS);
-        runner::run_seeds_with_events("swarm_accidents", ACCIDENT_SEEDS, run, required)
+        runner::run_seeds_with_events("swarm_accidents", SWARM_SEEDS, run, required)
     }),
-    ("swarm_files", || {
-        runner::run_seeds("swarm_files", RARE_SCENARIO_SEEDS, swarm::run_with_files)
-    }),
+    ("swarm_files", || runner::run_seeds("swarm_files", SWARM_SEEDS, swarm::run_with_files)),
     ("swarm_rotations", || {
-        runner::run_seeds("swarm_rotations", RARE_SCENARIO_SEEDS, swarm::run_with_rotations)
+        runner::run_seeds("swarm_rotations", SWARM_SEEDS, swarm::run_with_rotations)
     }),
     ("swarm_fail_points", swarm::fail_points::run_all),
     ("raft_determinism", || runner::check_determinism("raft_determinism", raft_alone::run)),

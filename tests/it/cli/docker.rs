@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::budgets::sample;
 use crate::client::Docker;
 use crate::node::{CommandOutput, Node};
 
@@ -350,10 +351,10 @@ impl Clients {
         }
     }
 
-    /// Compares every line of a table.
-    fn compare(&self, table: &str, retry: bool) {
+    /// Compares a [`sample`] of the lines of a table.
+    fn compare(&self, table: &str, step: usize, retry: bool) {
         let mut mismatches = Vec::new();
-        for line in table.lines().filter(|line| !line.is_empty()) {
+        for line in sample(step, table.lines().filter(|line| !line.is_empty())) {
             let output = if retry {
                 self.run_until_equal(line, |output| self.outputs_match(output))
             } else {
@@ -371,8 +372,8 @@ impl Clients {
 #[test]
 fn read_only_commands_match_docker() {
     let clients = Clients::start();
-    clients.compare(READ_ONLY_COMMANDS, true);
-    clients.compare(USAGE, false);
+    clients.compare(READ_ONLY_COMMANDS, 4, true);
+    clients.compare(USAGE, 4, false);
     let values = |output: &CommandOutput| -> Vec<serde_json::Value> {
         let line =
             |line: &str| serde_json::from_str(line).unwrap_or_else(|err| panic!("{err}: {line}"));
@@ -388,7 +389,7 @@ fn read_only_commands_match_docker() {
 #[test]
 fn mutating_commands_match_docker() {
     let clients = Clients::start();
-    clients.compare(MUTATING_COMMANDS, false);
+    clients.compare(MUTATING_COMMANDS, 1, false);
 }
 
 #[test]

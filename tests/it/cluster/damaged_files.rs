@@ -1,7 +1,7 @@
 //! Boots a node with each file of its data root missing, empty or zeroed, as on a damaged SD card.
 //!
 //! [`TABLE`] has the expected outcome for every kind of file, and a file without a row fails the
-//! test. `troubleshooting.md` summarises these outcomes.
+//! test. `troubleshooting.md` summarises these outcomes. Without `SOAK`, only [`SAMPLE`] runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use self::Outcome::{Ignored, NeedsOptions, Rebuilt, Stops, TaskWaits, TasksFail}
 use self::Setup::{LockedManager, OneOfThreeManagers, RestoredManager, SoleManager, Worker};
 use super::{Cluster, address};
 use crate::backup::{path_in, with_passphrase};
+use crate::budgets::is_soak;
 use crate::crash_recovery::power_cut;
 use crate::node::{Node, run_checked};
 
@@ -110,6 +111,18 @@ const TABLE: &[Row] = &[
     ("volumes/*/stamp", BOTH, [TaskWaits; 3]),
     // skep does not verify what a service stores. This row damages a file other than the page.
     ("volumes/*/_data/other", BOTH, [Ignored; 3]),
+];
+
+/// Rows that together have each setup and each outcome. Their files are only zeroed.
+const SAMPLE: &[(Setup, &str)] = &[
+    (SoleManager, "images/names"),
+    (SoleManager, "volumes/*/options"),
+    (SoleManager, "volumes/*/stamp"),
+    (Worker, "tasks/*/task"),
+    (Worker, "images/layers/*/fs/*"),
+    (LockedManager, "node/certificate"),
+    (RestoredManager, "raft/*.snap"),
+    (OneOfThreeManagers, "raft/log.key"),
 ];
 
 /// The file in the service's volumes that must survive, and its content.
@@ -310,6 +323,9 @@ impl Fixture {
         let top = pattern.split('/').next().unwrap();
         let (dir, intact) = (self.node().data_root().join(top), self.node().dir.join("intact"));
         for (damage, outcome) in DAMAGES.into_iter().zip(*outcomes) {
+            if !is_soak() && !matches!(damage, Damage::Zeroed) {
+                continue;
+            }
             println!("{:?}: {pattern} is {damage:?}, expecting {outcome:?}", self.setup);
             // The next case must not inherit damage that the node does not repair.
             let must_undo = matches!(outcome, Stops(_))
@@ -451,14 +467,21 @@ impl Fixture {
 /// A row that stops the daemon or damages the log gets a cluster of its own.
 fn check_table(setup: Setup) {
     let rows = TABLE.iter().filter(|row| row.1.contains(&setup));
+    let rows = rows.filter(|row| is_soak() || SAMPLE.contains(&(setup, row.0)));
+    assert!(rows.clone().count() >= SAMPLE.iter().filter(|it| it.0 == setup).count());
     let (isolated, others): (Vec<&Row>, Vec<&Row>) =
         rows.partition(|row| matches!(row.2[2], Stops(_)) || row.0.ends_with(".seg"));
-    let mut fixture = Fixture::new(setup);
-    fixture.assert_table_is_complete();
-    others.into_iter().for_each(|row| fixture.check(row));
-    fixture.assert_table_is_complete();
-    drop(fixture);
-    isolated.into_iter().for_each(|row| Fixture::new(setup).check(row));
+    let new_fixture = || {
+        let fixture = Fixture::new(setup);
+        fixture.assert_table_is_complete();
+        fixture
+    };
+    if !others.is_empty() {
+        let mut fixture = new_fixture();
+        others.into_iter().for_each(|row| fixture.check(row));
+        fixture.assert_table_is_complete();
+    }
+    isolated.into_iter().for_each(|row| new_fixture().check(row));
 }
 
 #[test]

@@ -21,6 +21,7 @@ use super::history::{
     scan_live_tasks,
 };
 use super::{Cluster, address, run_checked};
+use crate::budgets::rounds;
 use crate::node::{Node, WAIT_TIMEOUT, kill_leftovers, pause};
 use crate::trust::Clocks;
 
@@ -153,10 +154,10 @@ impl FaultTest {
         })
     }
 
-    /// Injects each fault once, in random order, or `FAULT_ROUNDS` faults in total.
+    /// Injects faults in random order: three, each once with `SOAK`, or `FAULT_ROUNDS` in total.
     fn inject_all(&mut self, faults: &[Fault]) {
         let mut remaining = Vec::new();
-        for _round in 0..fault_rounds().unwrap_or(faults.len()) {
+        for _round in 0..fault_rounds().unwrap_or(rounds(faults.len().min(3), faults.len())) {
             if remaining.is_empty() {
                 remaining = faults.to_vec();
             }

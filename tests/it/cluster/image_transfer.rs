@@ -12,6 +12,7 @@ use skep::model::protocol::peer::{
 };
 
 use super::{Cluster, address};
+use crate::budgets::rounds;
 use crate::busybox::archive;
 use crate::node::{CommandOutput, Node, run_checked};
 use crate::test_registry::Registry;
@@ -206,15 +207,16 @@ fn sent_bytes(node: &Node) -> u64 {
 }
 
 #[test]
-fn ten_nodes_pull_an_image_from_the_registry_once() {
+fn all_nodes_pull_an_image_from_the_registry_once() {
     const PADDING: usize = 8 << 20;
-    let registry = format!("{}:5000", address(10));
+    let count = rounds(3, 10);
+    let registry = format!("{}:5000", address(count));
     let node = |_| Node::start_with(&["--insecure-registry", &registry]);
-    let cluster = Cluster::from_nodes((0..11).map(node).collect());
-    let (manager, uplink) = (&cluster.nodes[0], &cluster.nodes[10]);
+    let cluster = Cluster::from_nodes((0..=count).map(node).collect());
+    let (manager, uplink) = (&cluster.nodes[0], &cluster.nodes[count]);
     manager.ok(&["init", "--advertise-addr", &address(0)]);
     let token = manager.ok(&["join-token", "-q", "worker"]);
-    for node in &cluster.nodes[1..10] {
+    for node in &cluster.nodes[1..count] {
         node.ok(&["join", "--token", &token, &address(0)]);
     }
     let _registry = Registry::start(uplink);
@@ -242,7 +244,7 @@ fn ten_nodes_pull_an_image_from_the_registry_once() {
             "create" => create(manager, &format!("--mode global {image}")),
             _ => run(manager, &format!("service update -d --no-resolve-image --image {image} app")),
         };
-        wait_for_version(manager, 10, version);
+        wait_for_version(manager, count, version);
         let sent = sent_bytes(uplink) - before;
         println!("{version}: the registry sent {sent} bytes for a layer of {size}");
         assert!((size..size * 11 / 10).contains(&sent), "{version}: {sent} bytes for {size}");

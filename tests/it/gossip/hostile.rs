@@ -9,6 +9,7 @@ use skep::host::gossip::{AdmittedNodes, Counter, Counters, Key, Keys, Salt};
 use skep::host::os::clock::Clock;
 
 use super::{CLUSTER, GossipCluster, address, in_netns, keys, run_concurrently};
+use crate::budgets::rounds;
 use crate::cluster::Cluster;
 use crate::service::datagram_socket;
 use crate::trust::gossip_keys;
@@ -154,7 +155,7 @@ fn check_malicious_messages_are_survived() {
         for malicious in malicious_messages() {
             hostile.send(&[1, 2], &malicious);
         }
-        for _ in 0..1_500 {
+        for _ in 0..rounds(300, 1_500) {
             let messages = malicious_messages();
             let malicious = &messages[random_below(&mut rng, messages.len())];
             hostile.send(&[1, 2], &mutate(&mut rng, malicious));
@@ -172,7 +173,7 @@ fn check_malicious_messages_are_survived() {
         let mut captured = Vec::new();
         let start = Instant::now();
         for round in 0.. {
-            let enough = round >= 1_500 && captured.len() > 50;
+            let enough = round >= rounds(300, 1_500) && captured.len() > 50;
             if enough || start.elapsed() > TIMEOUT {
                 assert!(enough, "{} responses in {round} rounds", captured.len());
                 break;
@@ -297,7 +298,7 @@ fn rewrite_for_swarm(message: &[u8], ids: &[String; 2]) -> Vec<u8> {
 /// A compromised worker impersonates other nodes and claims that they are down or have moved.
 #[test]
 fn forged_gossip_does_not_reschedule_tasks() {
-    const ATTACK_DURATION: Duration = Duration::from_secs(10);
+    let duration = Duration::from_secs(rounds(4, 10) as u64);
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     first.ok(&["service", "create", "-q", "-d", "--name", "web", "--replicas", "6", "skep/hello"]);
@@ -317,7 +318,7 @@ fn forged_gossip_does_not_reschedule_tasks() {
     let at = |host| ([10, 9, 0, host], 7946).into();
     let mut hostile = HostilePeer::with(socket, link, Clock::new(), at);
     let (mut rng, mut received, start) = (Rng::new(3), 0, Instant::now());
-    while start.elapsed() < ATTACK_DURATION {
+    while start.elapsed() < duration {
         for malicious in malicious_messages() {
             let message = rewrite_for_swarm(&malicious, &ids);
             received += hostile.send(&[1, 2], &message).len();

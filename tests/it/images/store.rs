@@ -23,6 +23,7 @@ use skep::model::image::reference::Reference;
 use super::archive::{Tar, docker_archive};
 use super::registry::{Registry, copy};
 use super::{TempDir, inventory, open};
+use crate::budgets::rounds;
 
 fn none_in_use() -> InUse {
     InUse::new()
@@ -131,9 +132,9 @@ fn prefixes_must_be_unique_and_prune_spares_what_is_tagged_or_used() {
 }
 
 #[test]
-fn prune_in_a_loop_during_a_hundred_pulls_and_creates_loses_nothing() {
+fn prune_in_a_loop_during_pulls_and_creates_loses_nothing() {
     const PULLERS: usize = 4;
-    const ROUNDS: usize = 25;
+    let pulls = rounds(5, 25);
     let (dir, registry) = (TempDir::new(), Registry::start(""));
     // Five images that share layers with their neighbours.
     for n in 0..5usize {
@@ -185,7 +186,7 @@ fn prune_in_a_loop_during_a_hundred_pulls_and_creates_loses_nothing() {
         let pullers: Vec<_> = (0..PULLERS)
             .map(|puller| {
                 let create = &create;
-                scope.spawn(move || (0..ROUNDS).for_each(|round| create(puller, round)))
+                scope.spawn(move || (0..pulls).for_each(|round| create(puller, round)))
             })
             .collect();
         let failed = pullers.into_iter().filter_map(|puller| puller.join().err()).count();

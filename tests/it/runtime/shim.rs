@@ -17,7 +17,7 @@ use skep::host::runtime::DiscoveredState;
 
 use super::stuck::has_exited;
 use super::{RuntimeFixture, shim_pid, task, wait_until};
-use crate::budgets::time_budget;
+use crate::budgets::{rounds, time_budget};
 
 /// Returns the value of `key` in `/proc/PID/FILE`.
 fn proc_value(pid: i32, file: &str, key: &str) -> u64 {
@@ -34,10 +34,13 @@ fn anonymous_kib(pid: i32) -> u64 {
 #[test]
 fn one_thread_and_the_same_memory_whatever_is_logged() {
     let fixture = RuntimeFixture::new();
-    let script = "head -c 1000 /dev/zero | tr '\\0' x; echo; read line < /dev/zero & \
+    let megabytes = rounds(10, 100) as u64;
+    let script = &format!(
+        "head -c 1000 /dev/zero | tr '\\0' x; echo; read line < /dev/zero & \
         while [ ! -e /go ]; do sleep 0.05; done; \
-        yes 'a line like many others that a program prints all day' | head -c 100000000; \
-        touch /done; sleep 1000";
+        yes 'a line like many others that a program prints all day' | head -c {megabytes}000000; \
+        touch /done; sleep 1000"
+    );
     fixture.launch(task(1), &fixture.shell(script)).unwrap();
     wait_until("the first line", || fixture.log(task(1)).ends_with("x\n"));
     let shim = shim_pid(&fixture, task(1));
@@ -48,10 +51,13 @@ fn one_thread_and_the_same_memory_whatever_is_logged() {
     wait_until("the output", || root.join("done").exists());
     // `log_counts` returns `None` if the shim is slow to respond.
     wait_until("the log", || {
-        fixture.runtime().log_counts(task(1)).is_some_and(|(written, _)| written > 1_700_000)
+        fixture
+            .runtime()
+            .log_counts(task(1))
+            .is_some_and(|(written, _)| written > 17_000 * megabytes)
     });
     let after = anonymous_kib(shim);
-    assert!(after <= before + 64, "{before} KiB before and {after} KiB after 100 MB");
+    assert!(after <= before + 64, "{before} KiB before and {after} KiB after {megabytes} MB");
     // Some hosts refuse a lower OOM score even to root. The shim then runs without it.
     let allowed = std::process::Command::new("sh")
         .args(["-c", "echo -999 2>/dev/null >/proc/self/oom_score_adj"])

@@ -45,11 +45,13 @@ pub(super) fn arm(plan: &mut Vec<(Time, Fault)>, machines: usize) {
     }
 }
 
-/// Runs the simulation for each fail point.
+/// Runs the simulation for each fail point if `SEED` or `SEEDS` is set, or else for every seventh.
 pub(crate) fn run_all() -> Result<(), String> {
     let all = FAIL_POINTS.iter().chain(EXTRA_FAIL_POINTS);
     let all = all.flat_map(|name| [false, true].map(|after| FailPoint { after, name }));
-    let all: Vec<FailPoint> = all.filter(|it| it.after || it.name != AFTER_ONLY_POINT).collect();
+    let step = if env_number("SEED").or(env_number("SEEDS")).is_some() { 1 } else { 7 };
+    let all: Vec<FailPoint> =
+        all.filter(|it| it.after || it.name != AFTER_ONLY_POINT).step_by(step).collect();
     let (next, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
