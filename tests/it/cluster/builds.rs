@@ -1,9 +1,10 @@
-//! Builds with Buildah. `tests/long/compose/run.sh` builds with Docker.
+//! Builds with Buildah and a mock of Docker. `tests/long/builders/run.sh` runs the real builders.
 
 use std::fs;
 
 use super::Cluster;
 use super::container_names::{inspect, wait_output};
+use crate::install::script;
 use crate::node::{CommandOutput, Node, SKEP};
 
 const DOCKERFILE: &str = r#"
@@ -20,6 +21,31 @@ ARG WORD
 ENV COPY=$WORD
 FROM scratch AS wrong
 "#;
+
+/// Docker with the containerd store, which keeps only the last image of a tag, and a buildx driver
+/// that needs `--load`. An image contains the file that is named after its architecture.
+const MOCK_DOCKER: &str = r#"
+set -e
+id() { sha256sum config | cut -c -64; }
+case $* in
+version) ;;
+'build --help') echo --load ;;
+build*)
+  for word; do
+    case $flag in --platform) arch=${word#*/} ;; --iidfile) echo unknown >"$word" ;; esac
+    flag=$word
+  done
+  case $* in *--load*) ;; *) exit ;; esac
+  echo "$arch" >architecture
+  tar -cf layer "$arch"
+  printf '{"os":"linux","architecture":"%s","rootfs":{"type":"layers","diff_ids":["sha256:%.64s"]}}' \
+    "$arch" "$(sha256sum layer)" >config
+  echo '[{"Config":"config","Layers":["layer"]}]' >manifest.json ;;
+inspect*.Id*) id ;;
+inspect*"$(id)") cat architecture ;;
+"save $(id)") echo exporting >&2; tar -c manifest.json config layer ;;
+*) echo "No such image: $*" >&2; exit 1 ;;
+esac"#;
 
 fn write_project(node: &Node, settings: &str) {
     let source = node.dir.join("my source");
@@ -116,6 +142,37 @@ fn platforms_form_one_image_and_errors_say_what_to_install() {
     assert!(
         CommandOutput::from_output(command.output().unwrap()).err.contains("apt install buildah")
     );
+}
+
+#[test]
+fn each_platform_is_exported_before_docker_drops_it() {
+    let node = Node::swarm();
+    script(&node, &node.dir.join("docker"), MOCK_DOCKER);
+    for (step, (platforms, changed_files, exports)) in [
+        ("linux/amd64", "amd64 arm64", 1),
+        ("linux/amd64, linux/arm64", "", 2),
+        ("linux/amd64, linux/arm64", "amd64 arm64", 2),
+        ("linux/amd64, linux/arm64", "amd64", 2),
+        ("linux/amd64, linux/arm64", "arm64", 2),
+        ("linux/amd64, linux/arm64", "", 0),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let text =
+            format!("services: {{web: {{build: {{context: ., platforms: [{platforms}]}}}}}}");
+        fs::write(node.dir.join("compose.yaml"), text).unwrap();
+        for name in changed_files.split_whitespace() {
+            fs::write(node.dir.join(name), step.to_string()).unwrap();
+        }
+        let mut command = node.command("env");
+        command.arg(format!("PATH={}:/usr/bin:/bin", node.dir.display()));
+        command.args(["SKEP_BUILDER=docker", SKEP, "compose", "-p", "app", "build"]);
+        let output = command.env("TMPDIR", &node.dir).current_dir(&node.dir).output().unwrap();
+        let output = CommandOutput::from_output(output);
+        let found = (output.code, output.err.matches("exporting").count());
+        assert_eq!(found, (0, exports), "step {step}: {output:?}");
+    }
 }
 
 #[test]

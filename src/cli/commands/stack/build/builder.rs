@@ -65,7 +65,8 @@ impl Builder {
         }
     }
 
-    /// Builds one platform, and returns the image's ID. `directory` is for temporary files.
+    /// Builds one platform, and returns the image's ID, which is valid until the next build of `tag`.
+    /// `directory` is for temporary files.
     pub(super) fn build(
         self,
         build: &Build,
@@ -74,8 +75,8 @@ impl Builder {
         directory: &Path,
     ) -> Result<String, CliError> {
         let (mut command, id_file) = (self.command(), directory.join("id"));
-        command.args(["build", "--tag", tag, "--platform", &platform.to_string(), "--iidfile"]);
-        command.arg(&id_file).envs(&build.variables).stdout(io::stderr());
+        command.args(["build", "--tag", tag, "--platform", &platform.to_string()]);
+        command.envs(&build.variables).stdout(io::stderr());
         let keyed = (self != Self::Docker).then(|| cache_keys::dockerfile(build)).flatten();
         if self == Self::Docker {
             // Attestations would give each build a new ID.
@@ -83,9 +84,12 @@ impl Builder {
             if build.flags.iter().any(|it| it.starts_with("--secret=")) {
                 command.env("DOCKER_BUILDKIT", "1");
             }
+            // Some buildx drivers would leave an older image under the tag. Only buildx has this flag.
+            let help = output_of(self.command().args(["build", "--help"]));
+            command.args(help.filter(|it| it.contains("--load")).map(|_| "--load"));
         } else {
             // The OCI format has no HEALTHCHECK.
-            command.args(["--layers", "--format=docker"]);
+            command.args(["--layers", "--format=docker", "--iidfile"]).arg(&id_file);
             let flags =
                 build.flags.iter().filter(|it| keyed.is_none() || !it.starts_with("--file="));
             command.args(flags.map(|it| if it == "--pull" { "--pull-always" } else { it }));
@@ -107,6 +111,11 @@ impl Builder {
         if !status.success() {
             return Err(self.failed(&format!("{status}{}", emulation_hint(platform))));
         }
+        if self == Self::Docker {
+            // buildx may write a config digest to `--iidfile`, which the containerd store cannot find.
+            let missing = || self.failed(&"it did not store the image; check 'docker buildx ls'");
+            return self.inspect(tag, "{{.Id}}").ok_or_else(missing);
+        }
         Ok(std::fs::read_to_string(&id_file).map_err(file_error(&id_file))?.trim().to_owned())
     }
 
@@ -114,11 +123,11 @@ impl Builder {
     pub(super) fn has_other_architecture(self, id: &str, platform: &Platform) -> bool {
         let format =
             if self == Self::Buildah { "{{.OCIv1.Architecture}}" } else { "{{.Architecture}}" };
-        let output =
-            self.command().args(["inspect", "--type=image", "--format", format, id]).output();
-        output.is_ok_and(|it| {
-            it.status.success() && it.stdout.trim_ascii() != platform.architecture.as_bytes()
-        })
+        self.inspect(id, format).is_some_and(|it| it != platform.architecture)
+    }
+
+    fn inspect(self, image: &str, format: &str) -> Option<String> {
+        output_of(self.command().args(["inspect", "--type=image", "--format", format, image]))
     }
 
     /// Passes the image to `read` in the format of `docker save`.
@@ -144,6 +153,12 @@ impl Builder {
     fn failed(self, cause: &dyn std::fmt::Display) -> CliError {
         plain(format!("{} failed: {cause}", self.name()))
     }
+}
+
+/// The command's standard output, if it succeeds.
+fn output_of(command: &mut Command) -> Option<String> {
+    let output = command.output().ok().filter(|it| it.status.success())?;
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// The remedy if this machine cannot run the platform's programs. A build without `RUN` needs none.

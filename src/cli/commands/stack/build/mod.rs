@@ -3,6 +3,9 @@
 //! A loaded image carries the builder's image IDs in a label. If a build returns the same IDs,
 //! nothing is exported or sent.
 //!
+//! All platforms are built under the image's own tag, so the builder keeps no other tags. Docker's
+//! containerd store drops an image that loses its tag, so each export directly follows its build.
+//!
 //! skep also sets the image's date, so its ID differs from the builder's. No registry is asked for
 //! an image that is named `PROJECT-SERVICE` because its service has no `image`.
 
@@ -157,28 +160,47 @@ fn build_and_load(
     platforms: &[Platform],
 ) -> Result<(), CliError> {
     let (image, mut layout) = (tag(service), Layout::create()?);
-    let ids = platforms.iter().map(|it| builder.build(build, &image, it, layout.directory()));
-    let ids: Vec<String> = ids.collect::<Result<_, _>>()?;
     let inspect = |name: &str| match ctx.client.get(&format!("/images/{}/json", encode(name))) {
         Err(error) if error.is_not_found() => Ok(ImageInspect::default()),
         found => found,
     };
     // Another manager may have a newer image under the tag.
-    let (local, chosen) =
-        (inspect(&image)?, inspect(image_of(&check(&ctx.client, service)?.spec))?);
-    if chosen.config.labels.get(LABEL_BUILD) == Some(&ids.join(",")) {
-        return ctx.print_line(&format!("Image {image} is up to date"));
-    }
-    // A deploy never goes back to an older image, but a build from the cache has its old date.
-    let created = now_micros().max(parse_micros(&local.created).unwrap_or(0) + 1_000_000);
-    for (id, platform) in ids.iter().zip(platforms) {
-        let mut id = id.clone();
+    let labels = inspect(image_of(&check(&ctx.client, service)?.spec))?.config.labels;
+    let loaded: Vec<_> = labels.get(LABEL_BUILD).map_or("", String::as_str).split(',').collect();
+    let build_one =
+        |build: &Build, platform| builder.build(build, &image, platform, layout.directory());
+    let export = |mut id: String, platform| {
         if builder.has_other_architecture(&id, platform) {
             let mut uncached = build.clone();
             uncached.flags.push("--no-cache".to_owned());
-            id = builder.build(&uncached, &image, platform, layout.directory())?;
+            id = build_one(&uncached, platform)?;
         }
-        let mut exported = builder.export(&id, &mut |archive| layout.read(archive))?;
+        builder.export(&id, &mut |archive| layout.read(archive))
+    };
+    let (mut ids, mut changed) = (Vec::new(), Vec::new());
+    for (index, platform) in platforms.iter().enumerate() {
+        let id = build_one(build, platform)?;
+        let is_changed = loaded.get(index) != Some(&id.as_str());
+        changed.push(is_changed.then(|| export(id.clone(), platform)).transpose()?);
+        ids.push(id);
+    }
+    if ids == loaded {
+        return ctx.print_line(&format!("Image {image} is up to date"));
+    }
+    let mut exports = Vec::new();
+    for ((exported, id), platform) in changed.into_iter().zip(&mut ids).zip(platforms) {
+        exports.push(if let Some(exported) = exported {
+            exported
+        } else {
+            // The builder restores an unchanged platform from its cache.
+            *id = build_one(build, platform)?;
+            export(id.clone(), platform)?
+        });
+    }
+    // A deploy never goes back to an older image, but a build from the cache has its old date.
+    let previous = parse_micros(&inspect(&image)?.created).unwrap_or(0);
+    let created = now_micros().max(previous + 1_000_000);
+    for (mut exported, platform) in exports.into_iter().zip(platforms) {
         exported.set_metadata(created, (LABEL_BUILD, &ids.join(",")));
         layout.add(exported, &image, platform)?;
     }
