@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # tests/long/compose/run.sh sets the variables.
+# shellcheck shell=bash disable=SC2154 # The caller sets the variables.
 # Runs Docker Engine on a fourth machine, 10.9.1.4, in its own mount and PID namespaces.
 
 engine_programs=$tools/docker.io/usr
@@ -9,17 +9,42 @@ engine_pid=
 need_engine() {
   local pair
   need_conda docker-compose docker-compose=5.5 docker-compose
+  say "$(basename "$tools"/docker-compose/conda-meta/docker-compose-*.json .json)"
   for pair in sbin/dockerd:docker.io bin/containerd:containerd bin/tini-static:tini; do
     [ -x "$engine_programs/${pair%:*}" ] || (unpack_docker "${pair#*:}") || not_run "cannot fetch ${pair#*:}"
   done
   need_docker_client
 }
 
+# Unpacks the engine of Debian testing, and points engine_programs at it. apt uses its own package
+# lists, so the machine's sources do not change.
+need_current_engine() {
+  local dir=$tools/docker-testing keyring=/usr/share/keyrings/debian-archive-keyring.gpg mirror package
+  local apt=(apt-get -qq -o "Dir::Etc::SourceList=$dir/apt/sources.list" -o Dir::Etc::SourceParts=-
+    -o "Dir::State=$dir/apt" -o "Dir::Cache=$dir/apt")
+  engine_programs=$dir/usr
+  [ ! -e "$dir/complete" ] || return 0
+  say "fetching Docker Engine from Debian testing"
+  [ -e $keyring ] || apt_get debian-archive-keyring
+  mkdir -p "$dir"/apt/{lists,archives}/partial
+  apt_lists
+  # shellcheck disable=SC2016 # apt expands the field.
+  mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | tail -n 1)
+  [ -n "$mirror" ] || not_run "the engine comes from Debian testing, but apt has no Debian mirror"
+  echo "deb [signed-by=$keyring] $mirror testing main" >"$dir/apt/sources.list"
+  (cd "$dir/apt" && "${apt[@]}" update && "${apt[@]}" download {docker.io,docker-cli,containerd,tini-static}/testing) ||
+    not_run "cannot fetch Docker Engine from Debian testing"
+  for package in "$dir"/apt/*.deb; do dpkg-deb -x "$package" "$dir"; done
+  rm -r "$dir/apt"
+  touch "$dir/complete"
+}
+
+# ENGINE_CONFIG, if it is set, is the content of daemon.json.
 engine_start() {
   local dir=$swarm_dir/engine
   mkdir -p "$dir"/{etc,work}
   machine_network 4
-  echo '{}' >"$dir/daemon.json"
+  echo "${ENGINE_CONFIG:-"{}"}" >"$dir/daemon.json"
   # The engine writes to /etc/docker and /opt/containerd. tini reaps the shims.
   # shellcheck disable=SC2016 # The inner shell expands its arguments.
   PATH=$engine_programs/bin:$engine_programs/sbin:$PATH \
@@ -35,7 +60,7 @@ engine_start() {
     -H "$DOCKER_HOST" -H unix:///var/run/docker.sock >"$results/dockerd.log" 2>&1 </dev/null &
   engine_pid=$!
   wait_for "Docker Engine; see $results/dockerd.log" "$engine_programs/bin/docker" version
-  say "$(basename "$tools"/docker-compose/conda-meta/docker-compose-*.json .json), $("$engine_programs/sbin/dockerd" --version)"
+  say "$("$engine_programs/sbin/dockerd" --version)"
 }
 
 # Killing PID 1 of the namespace ends the engine and its containers.
@@ -43,9 +68,12 @@ engine_stop() {
   [ -n "$engine_pid" ] || return 0
   local cgroup
   kill -KILL "$(pgrep -P "$engine_pid")"
-  wait "$engine_pid" 2>/dev/null
+  wait "$engine_pid" 2>/dev/null || :
+  engine_pid=
   for cgroup in /sys/fs/cgroup/{,*/}"$engine_cgroup"; do
     [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete
   done
+  # The kernel removes a namespace's links later, which would be too late for the next engine_start.
+  ip -n "${swarm_ns}4" link del eth0
   ip netns del "${swarm_ns}4"
 }
