@@ -105,7 +105,7 @@ fn each_deploy_retries_and_downloads_each_manifest_once() {
 }
 
 #[test]
-fn a_lasting_error_is_retried_once_and_not_blamed_on_the_name() {
+fn a_lasting_error_is_retried_and_not_blamed_on_the_name() {
     let node = Node::swarm();
     enter_network_of(&node);
     let file = node.dir.join("compose.yaml");

@@ -2,7 +2,7 @@
 //! C libraries fail: glibc waits for the silent first server, and musl believes the third.
 
 use std::net::UdpSocket;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use skep::host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
@@ -54,7 +54,10 @@ fn registry_and_proxy_resolve_at_the_first_server_that_responds() {
     let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
     let look_up = |host: &str| {
         let reference = Reference::parse(&format!("{host}/a:1")).unwrap();
-        store.distribution(&reference, None).unwrap_err().to_string()
+        let start = Instant::now();
+        let error = store.distribution(&reference, None).unwrap_err();
+        assert!(start.elapsed().as_secs() < 30, "{host} waited for the silent server's timeout");
+        error.to_string()
     };
     let error = look_up(&format!("hub:{port}"));
     assert!(error.contains("manifest unknown"), "{error}");
