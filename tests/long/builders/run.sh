@@ -155,6 +155,25 @@ END
   say "$project: ok, $((SECONDS - began)) s"
 }
 
+# Builds a chain of three images, in which each platform must start from the same platform.
+# The bases are named after the local registry, because the engine may look them up there first.
+check_chain() {
+  local project=$builder-chain architectures=("$native" "$foreign")
+  local common="context: ., platforms: [linux/$native, linux/$foreign], dockerfile_inline"
+  mkdir "$swarm_dir/$project"
+  cat >"$swarm_dir/$project/compose.yaml" <<END
+services:
+  first: {image: "$REGISTRY/first", build: {$common: "FROM $REGISTRY/base:1\nCMD first"}}
+  second: {image: "$REGISTRY/second", depends_on: [first], build: {$common: "FROM $REGISTRY/first\nCMD second"}}
+  web: {depends_on: [second], build: {$common: "ARG BASE=$REGISTRY/second\nFROM \$\$BASE\nCMD web"}}
+END
+  compose build
+  assert_equal "the base layers" "$native $native"$'\n'"$foreign $foreign" "$(file_in_image base)"
+  compose build
+  assert_equal "unchanged images" 3 "$(grep -c '^Image .* is up to date' "$results/$project.log")"
+  say "$project: ok"
+}
+
 swarm_start "$SKEP" 1
 trap clean_up EXIT
 # shellcheck disable=SC2119 # The swarm has no other nodes.
@@ -179,6 +198,7 @@ for builder; do
   if [ "$builder" != legacy ]; then
     check_project two scratch "$native" "$foreign"
     check_project base "$REGISTRY/base:1" "$native" "$foreign"
+    check_chain
   fi
   engine_stop
   rm -rf "${swarm_dir:?}"/{engine,store}

@@ -26,11 +26,15 @@ pub(super) fn local_dockerfile(build: &Build) -> Option<PathBuf> {
     paths.filter(|_| build.dockerfile.is_none()).find(|path| path.is_file())
 }
 
+/// The Dockerfile's text, unless it is in a remote context.
+pub(super) fn read_dockerfile(build: &Build) -> Option<String> {
+    build.dockerfile.clone().or_else(|| fs::read_to_string(local_dockerfile(build)?).ok())
+}
+
 /// `None` if the Dockerfile needs no key.
 pub(super) fn dockerfile(build: &Build) -> Option<Keyed> {
-    let read = || fs::read_to_string(local_dockerfile(build)?).ok();
     let arguments = build.flags.iter().filter_map(|it| it.strip_prefix("--build-arg="));
-    add_keys(&build.dockerfile.clone().or_else(read)?, &arguments.collect::<Vec<_>>())
+    add_keys(&read_dockerfile(build)?, &arguments.collect::<Vec<_>>())
 }
 
 /// `arguments` have the form `NAME=VALUE`.

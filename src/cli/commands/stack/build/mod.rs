@@ -5,10 +5,12 @@
 //!
 //! All platforms are built under the image's own tag, so the builder keeps no other tags. Docker's
 //! containerd store drops an image that loses its tag, so each export directly follows its build.
+//! For the same reason, a base image from another service is built again for each platform.
 //!
 //! skep also sets the image's date, so its ID differs from the builder's. No registry is asked for
 //! an image that is named `PROJECT-SERVICE` because its service has no `image`.
 
+mod bases;
 mod builder;
 mod cache_keys;
 mod layout;
@@ -60,7 +62,8 @@ pub(super) fn run(
         ctx.flush()?;
         if !options.dry_run {
             let builder = *builder.insert(builder.map_or_else(Builder::find, Ok)?);
-            build_and_load(ctx, builder, service, build, &platforms)
+            let bases = multi_platform_bases(&ctx.client, stack, service, &built)?;
+            build_and_load(ctx, builder, service, build, &platforms, &bases)
                 .map_err(|error| plain(format!("cannot build {image}: {error}")))?;
         }
         built.insert(image, build.clone());
@@ -152,12 +155,43 @@ fn platforms(
     Ok(platforms)
 }
 
+/// Another service's image, of which the builder holds only the platform that it built last.
+struct Base<'a> {
+    image: String,
+    build: &'a Build,
+    platforms: Vec<Platform>,
+}
+
+/// The direct and indirect bases of the service's image that have several platforms, in build order.
+fn multi_platform_bases<'a>(
+    client: &Client,
+    stack: &'a Stack,
+    service: &Service,
+    built: &BTreeMap<String, Build>,
+) -> Result<Vec<Base<'a>>, CliError> {
+    let mut found: Vec<Base<'a>> = Vec::new();
+    let services = dependencies_first(stack).into_iter().rev();
+    for earlier in services.skip_while(|it| it.spec.name != service.spec.name).skip(1) {
+        let (image, Some(build)) = (tag(earlier), &earlier.build) else { continue };
+        let is_used = service.build.iter().any(|it| bases::uses(it, &image))
+            || found.iter().any(|it| bases::uses(it.build, &image));
+        if is_used && (earlier.is_built || built.contains_key(&image)) {
+            let platforms = platforms(client, stack, &image, build)?;
+            if platforms.len() > 1 {
+                found.insert(0, Base { image, build, platforms });
+            }
+        }
+    }
+    Ok(found)
+}
+
 fn build_and_load(
     ctx: &mut Context,
     builder: Builder,
     service: &Service,
     build: &Build,
     platforms: &[Platform],
+    bases: &[Base<'_>],
 ) -> Result<(), CliError> {
     let (image, mut layout) = (tag(service), Layout::create()?);
     let inspect = |name: &str| match ctx.client.get(&format!("/images/{}/json", encode(name))) {
@@ -167,19 +201,29 @@ fn build_and_load(
     // Another manager may have a newer image under the tag.
     let labels = inspect(image_of(&check(&ctx.client, service)?.spec))?.config.labels;
     let loaded: Vec<_> = labels.get(LABEL_BUILD).map_or("", String::as_str).split(',').collect();
-    let build_one =
-        |build: &Build, platform| builder.build(build, &image, platform, layout.directory());
-    let export = |mut id: String, platform| {
-        if builder.has_other_architecture(&id, platform) {
-            let mut uncached = build.clone();
-            uncached.flags.push("--no-cache".to_owned());
-            id = build_one(&uncached, platform)?;
+    let directory = layout.directory();
+    let correct_architecture = |id: String, build: &Build, image: &str, platform: &Platform| {
+        if !builder.has_other_architecture(&id, platform) {
+            return Ok(id);
         }
+        let mut uncached = build.clone();
+        uncached.flags.push("--no-cache".to_owned());
+        builder.build(&uncached, image, platform, directory)
+    };
+    let build_one = |platform: &Platform| -> Result<String, CliError> {
+        for base in bases.iter().filter(|it| it.platforms.contains(platform)) {
+            let id = builder.build(base.build, &base.image, platform, directory)?;
+            correct_architecture(id, base.build, &base.image, platform)?;
+        }
+        builder.build(build, &image, platform, directory)
+    };
+    let export = |id: String, platform: &Platform| -> Result<_, CliError> {
+        let id = correct_architecture(id, build, &image, platform)?;
         builder.export(&id, &mut |archive| layout.read(archive))
     };
     let (mut ids, mut changed) = (Vec::new(), Vec::new());
     for (index, platform) in platforms.iter().enumerate() {
-        let id = build_one(build, platform)?;
+        let id = build_one(platform)?;
         let is_changed = loaded.get(index) != Some(&id.as_str());
         changed.push(is_changed.then(|| export(id.clone(), platform)).transpose()?);
         ids.push(id);
@@ -193,7 +237,7 @@ fn build_and_load(
             exported
         } else {
             // The builder restores an unchanged platform from its cache.
-            *id = build_one(build, platform)?;
+            *id = build_one(platform)?;
             export(id.clone(), platform)?
         });
     }
