@@ -1,5 +1,5 @@
-//! Fuzz targets for the parsers that skep implements. `tests/long/fuzz/run.sh` runs them under libFuzzer,
-//! and a unit test replays the inputs in `tests/data/fuzz/`.
+//! Fuzz targets for the parsers that skep implements. `tests/long/fuzz/run.sh` runs them under
+//! libFuzzer, and a unit test replays the inputs in `tests/data/fuzz/`.
 //!
 //! A target fails by panicking. Those of private parsers are in a module `fuzz` beside the parser.
 

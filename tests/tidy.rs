@@ -448,7 +448,8 @@ fn wire_sizes(tree: &Tree) -> Vec<String> {
     violations
 }
 
-/// Finds bugs that `tests/long/sabotage/run.sh` can no longer plant, because the source has changed.
+/// Finds bugs that `tests/long/sabotage/run.sh` can no longer plant, because the source has
+/// changed.
 fn planted_bugs(tree: &Tree) -> Vec<String> {
     let text = |path| tree.get(path).map_or("", String::as_str);
     let lines = text("tests/data/sim/sabotage.txt").lines();

@@ -1,4 +1,5 @@
-//! Tests of `system dial-stdio`, and of `ssh://` hosts that need no sshd. `tests/long/ssh/run.sh` has the rest.
+//! Tests of `system dial-stdio`, and of `ssh://` hosts that need no sshd. `tests/long/ssh/run.sh`
+//! has the rest.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;

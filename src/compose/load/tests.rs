@@ -72,7 +72,8 @@ macro_rules! sample {
     };
 }
 
-/// Projects whose `expected.json` is the output of Docker Compose; see `tests/long/compose/corpus.py`.
+/// Projects whose `expected.json` is the output of Docker Compose; see
+/// `tests/long/compose/corpus.py`.
 const SAMPLES: [(&str, &[(&str, &str)]); 4] = [
     sample!("syntax": "expected.json", "compose.yaml", ".env", "web.env"),
     sample!("override": "expected.json", "compose.yaml", "compose.override.yaml"),

@@ -1,4 +1,5 @@
-//! Finds a name in `/etc/hosts`. The file is read line by line, because it may be a large blocklist.
+//! Finds a name in `/etc/hosts`. The file is read line by line, because it may be a large
+//! blocklist.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};

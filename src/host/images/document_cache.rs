@@ -1,9 +1,10 @@
 //! Keeps the indexes, manifests and configurations that a registry has sent until a pull stores
 //! them, so that the lookups and pulls of a deploy download each once.
 //!
-//! **Invariant:** the cache grants no access and resolves no tag. A session finds only the documents
-//! of its own repository, and the registry must accept its request for the root document. Other
-//! nodes read only manifests, so they need their own credentials for the configuration and layers.
+//! **Invariant:** the cache grants no access and resolves no tag. A session finds only the
+//! documents of its own repository, and the registry must accept its request for the root document.
+//! Other nodes read only manifests, so they need their own credentials for the configuration and
+//! layers.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

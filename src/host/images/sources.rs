@@ -188,7 +188,8 @@ impl<'a> Sources<'a> {
             }
             if !can_retry {
                 let is_not_found = statuses.iter().all(|status| status.is_not_found);
-                // The peers have only manifests or other platforms, so only the registry has failed.
+                // The peers have only manifests or other platforms, so only the registry has
+                // failed.
                 if let Some(error) = registry_error.take_if(|_| is_not_found && !self.is_loaded) {
                     return Err(error);
                 }

@@ -1,4 +1,5 @@
-//! Tests the server of `skep dashboard` against a mock daemon. `tests/long/dashboard/run.sh` tests the page.
+//! Tests the server of `skep dashboard` against a mock daemon. `tests/long/dashboard/run.sh` tests
+//! the page.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

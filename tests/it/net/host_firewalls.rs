@@ -1,5 +1,6 @@
 //! Tests tasks beside firewalls with a final REJECT rule, in both iptables backends, and the
-//! warnings for firewalls that skep cannot change. `tests/long/hosts/run.sh` runs firewalld and ufw.
+//! warnings for firewalls that skep cannot change. `tests/long/hosts/run.sh` runs firewalld and
+//! ufw.
 
 use std::process::Stdio;
 

@@ -8,20 +8,15 @@
 #
 # The output of the builds is written to target/long/builders/.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/swarm.sh
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/registry.sh
-. tests/upgrade/lib.sh
-. tests/clients/install.sh
-. tests/compose/engine.sh
+. tests/long/lib/engine.sh
 
 builders=(containerd classic legacy podman buildah)
 [ $# -gt 0 ] || set -- "${builders[@]}"
 for builder; do [[ " ${builders[*]} " = *" $builder "* ]] || die "no builder '$builder'; there are: ${builders[*]}"; done
-need_root "$0"
-need_packages ip:iproute2 nft:nftables iptables:iptables runc:runc jq:jq busybox:busybox-static pgrep:procps buildah:buildah
+need_packages iptables:iptables buildah:buildah
 need_registry
 need_engine
 distribution_programs=$engine_programs
@@ -31,28 +26,16 @@ current_programs=$engine_programs
 need_docker_version 29
 need_conda docker-buildx docker-buildx docker-buildx
 current_client=$(dirname "$DOCKER_CLIENT")
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet
-  SKEP=$(built_skep debug)
-fi
-SKEP=$(realpath "$SKEP")
+need_skep debug
+isolate "$@"
 
 results=$top/target/long/builders
 rm -rf "$results"
 mkdir -p "$results"
 REGISTRY=10.9.1.1:5000
-unset "${!COMPOSE_@}" "${!DOCKER_@}" "${!BUILDX_@}" {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
+unset "${!BUILDX_@}"
 native=$(dpkg --print-architecture) foreign=arm64
 [ "$native" != arm64 ] || foreign=amd64
-
-clean_up() {
-  set +e
-  engine_stop
-  registry_stop "$swarm_dir/registry"
-  swarm_stop
-  give_back
-}
 
 on_machine() { nsenter "--net=/run/netns/${swarm_ns}1" "$@"; }
 
@@ -174,8 +157,7 @@ END
   say "$project: ok"
 }
 
-swarm_start "$SKEP" 1
-trap clean_up EXIT
+start_nodes 1
 # shellcheck disable=SC2119 # The swarm has no other nodes.
 swarm_init
 export SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock

@@ -13,7 +13,7 @@ set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/registry.sh
-. tests/long/compose/engine.sh
+. tests/long/lib/engine.sh
 . tests/long/compose/images.sh
 . tests/long/compose/observe.sh
 . tests/long/compose/timing.sh

@@ -65,8 +65,8 @@ impl Builder {
         }
     }
 
-    /// Builds one platform, and returns the image's ID, which is valid until the next build of `tag`.
-    /// `directory` is for temporary files.
+    /// Builds one platform, and returns the image's ID, which is valid until the next build of
+    /// `tag`. `directory` is for temporary files.
     pub(super) fn build(
         self,
         build: &Build,
@@ -84,7 +84,8 @@ impl Builder {
             if build.flags.iter().any(|it| it.starts_with("--secret=")) {
                 command.env("DOCKER_BUILDKIT", "1");
             }
-            // Some buildx drivers would leave an older image under the tag. Only buildx has this flag.
+            // Some buildx drivers would leave an older image under the tag. Only buildx has this
+            // flag.
             let help = output_of(self.command().args(["build", "--help"]));
             command.args(help.filter(|it| it.contains("--load")).map(|_| "--load"));
         } else {
@@ -112,7 +113,8 @@ impl Builder {
             return Err(self.failed(&format!("{status}{}", emulation_hint(platform))));
         }
         if self == Self::Docker {
-            // buildx may write a config digest to `--iidfile`, which the containerd store cannot find.
+            // buildx may write a config digest to `--iidfile`, which the containerd store cannot
+            // find.
             let missing = || self.failed(&"it did not store the image; check 'docker buildx ls'");
             return self.inspect(tag, "{{.Id}}").ok_or_else(missing);
         }

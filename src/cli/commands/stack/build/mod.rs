@@ -162,7 +162,8 @@ struct Base<'a> {
     platforms: Vec<Platform>,
 }
 
-/// The direct and indirect bases of the service's image that have several platforms, in build order.
+/// The direct and indirect bases of the service's image that have several platforms, in build
+/// order.
 fn multi_platform_bases<'a>(
     client: &Client,
     stack: &'a Stack,
