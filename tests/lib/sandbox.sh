@@ -39,8 +39,9 @@ boot() {
   mount --bind /sys "$root/sys"
   enter_cgroups "$work/cgroups" "$root"
   mount -t tmpfs tmpfs "$root/dev"
+  mkdir "$root/dev/net"
   for device in /dev/{null,zero,full,random,urandom,tty,fuse,net/tun,loop*}; do
-    [ ! -e "$device" ] || cp -a --parents "$device" "$root"
+    [ ! -e "$device" ] || cp -a "$device" "$root$device"
   done
   mkdir "$root/dev/pts"
   mount -t devpts -o newinstance devpts "$root/dev/pts"
