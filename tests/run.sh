@@ -11,7 +11,7 @@ cd "$top"
 # `lints` compiles the unit tests while the stages before `units` wait for their nodes.
 all=(format shell javascript build simulation lints layout serial systemd harness integration units)
 # These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
-background=(shell javascript lints simulation)
+background=(format shell javascript lints simulation)
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
 timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 30m)
@@ -36,7 +36,7 @@ run_tests() {
 }
 
 # `cargo fmt` would miss the modules that a macro declares.
-stage_format() { find src tests -name '*.rs' -exec rustfmt --check {} +; }
+stage_format() { find src tests -name '*.rs' -exec rustfmt --check --config skip_children=true {} +; }
 
 # Later stages run the executables directly: cargo would wait for the background stages' build lock.
 stage_build() {

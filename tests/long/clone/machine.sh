@@ -5,7 +5,7 @@ shopt -s inherit_errexit
 files=$PWD
 export CARGO_NET_OFFLINE=true
 PATH=$(<path)
-git -c advice.detachedHead=false clone --quiet skep.bundle '/var/tmp/fresh clone'
+git -c init.defaultBranch=main -c advice.detachedHead=false clone --quiet skep.bundle '/var/tmp/fresh clone'
 cd '/var/tmp/fresh clone'
 tar -xf "$files/tools.tar"
 . tests/lib/tools.sh
@@ -39,7 +39,7 @@ machine_state() {
   skep ps --all --quiet
   curl -sSf -o /dev/null http://127.0.0.1/
   curl -sSf --unix-socket /run/docker.sock http://docker/{containers,images}/json
-  nft --stateless list ruleset
+  nft --stateless list ruleset 2>&1
   ip -o address
   cut -d' ' -f2 /proc/mounts
 }
