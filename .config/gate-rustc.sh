@@ -8,7 +8,7 @@ case " $* " in
   *" --crate-name skep_core "*" --test "*) exec clippy-driver "$@" -C opt-level=0 -C codegen-units=16 ;;
   *" --crate-name skep"*" --crate-type lib "*) exec "$@" ;;
   # This small test scans every source file several times.
-  *" --crate-name tidy "*) exec clippy-driver "$@" -C opt-level=1 ;;
+  *" --crate-name tidy "*) exec clippy-driver "$@" -C opt-level=2 ;;
   # The gate only lints this program. libFuzzer would provide its main function.
   *" --crate-name fuzz "*) exec clippy-driver "$@" -C link-arg=-Wl,--unresolved-symbols=ignore-all ;;
   *" --crate-name "[a-z]*) exec clippy-driver "$@" ;;

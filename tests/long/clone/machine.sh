@@ -3,6 +3,8 @@
 set -euo pipefail
 shopt -s inherit_errexit
 files=$PWD
+# The gate starts a sandbox of its own.
+unset SKEP_SANDBOX
 export CARGO_NET_OFFLINE=true
 PATH=$(<path)
 git -c init.defaultBranch=main -c advice.detachedHead=false clone --quiet skep.bundle '/var/tmp/fresh clone'
