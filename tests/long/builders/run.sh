@@ -154,6 +154,9 @@ END
   assert_equal "the base layers" "$native $native"$'\n'"$foreign $foreign" "$(file_in_image base)"
   compose build
   assert_equal "unchanged images" 3 "$(grep -c '^Image .* is up to date' "$results/$project.log")"
+  sed -i 's/CMD web/CMD changed/' "$swarm_dir/$project/compose.yaml"
+  compose build web
+  assert_equal "the base layers of web alone" "$native $native"$'\n'"$foreign $foreign" "$(file_in_image base)"
   say "$project: ok"
 }
 

@@ -123,9 +123,18 @@ impl Builder {
 
     /// Older builders ignore the platform when they look up a step after `FROM scratch` in their cache.
     pub(super) fn has_other_architecture(self, id: &str, platform: &Platform) -> bool {
+        self.architecture(id).is_some_and(|it| it != platform.architecture)
+    }
+
+    /// Also true for 32-bit ARM, because not every builder records an image's variant.
+    pub(super) fn may_have_other_platform(self, image: &str, platform: &Platform) -> bool {
+        self.architecture(image).is_some_and(|it| it != platform.architecture || it == "arm")
+    }
+
+    fn architecture(self, image: &str) -> Option<String> {
         let format =
             if self == Self::Buildah { "{{.OCIv1.Architecture}}" } else { "{{.Architecture}}" };
-        self.inspect(id, format).is_some_and(|it| it != platform.architecture)
+        self.inspect(image, format)
     }
 
     fn inspect(self, image: &str, format: &str) -> Option<String> {

@@ -15,6 +15,7 @@ mod builder;
 mod cache_keys;
 mod layout;
 
+use self::bases::Base;
 use self::builder::Builder;
 use self::layout::Layout;
 use super::options::{BuildPolicy, DeployOptions};
@@ -62,7 +63,7 @@ pub(super) fn run(
         ctx.flush()?;
         if !options.dry_run {
             let builder = *builder.insert(builder.map_or_else(Builder::find, Ok)?);
-            let bases = multi_platform_bases(&ctx.client, stack, service, &built)?;
+            let bases = bases::of(stack, service);
             build_and_load(ctx, builder, service, build, &platforms, &bases)
                 .map_err(|error| plain(format!("cannot build {image}: {error}")))?;
         }
@@ -155,37 +156,6 @@ fn platforms(
     Ok(platforms)
 }
 
-/// Another service's image, of which the builder holds only the platform that it built last.
-struct Base<'a> {
-    image: String,
-    build: &'a Build,
-    platforms: Vec<Platform>,
-}
-
-/// The direct and indirect bases of the service's image that have several platforms, in build
-/// order.
-fn multi_platform_bases<'a>(
-    client: &Client,
-    stack: &'a Stack,
-    service: &Service,
-    built: &BTreeMap<String, Build>,
-) -> Result<Vec<Base<'a>>, CliError> {
-    let mut found: Vec<Base<'a>> = Vec::new();
-    let services = dependencies_first(stack).into_iter().rev();
-    for earlier in services.skip_while(|it| it.spec.name != service.spec.name).skip(1) {
-        let (image, Some(build)) = (tag(earlier), &earlier.build) else { continue };
-        let is_used = service.build.iter().any(|it| bases::uses(it, &image))
-            || found.iter().any(|it| bases::uses(it.build, &image));
-        if is_used && (earlier.is_built || built.contains_key(&image)) {
-            let platforms = platforms(client, stack, &image, build)?;
-            if platforms.len() > 1 {
-                found.insert(0, Base { image, build, platforms });
-            }
-        }
-    }
-    Ok(found)
-}
-
 fn build_and_load(
     ctx: &mut Context,
     builder: Builder,
@@ -212,7 +182,13 @@ fn build_and_load(
         builder.build(&uncached, image, platform, directory)
     };
     let build_one = |platform: &Platform| -> Result<String, CliError> {
-        for base in bases.iter().filter(|it| it.platforms.contains(platform)) {
+        for base in bases {
+            let platform = base.platform.as_ref().unwrap_or(platform);
+            let is_allowed =
+                base.build.platforms.is_empty() || base.build.platforms.contains(platform);
+            if !is_allowed || !builder.may_have_other_platform(&base.image, platform) {
+                continue;
+            }
             let id = builder.build(base.build, &base.image, platform, directory)?;
             correct_architecture(id, base.build, &base.image, platform)?;
         }
