@@ -168,7 +168,7 @@ pub(super) fn require(
         return Ok(());
     }
     let advice = if request.query.flag("registryFailed") {
-        "its registry failed or cannot be reached: try again when the registry works, or use"
+        "its registry failed or cannot be reached: fix the cause above, try later, or use"
     } else {
         "it was not pulled: correct its name, or use 'skep pull' or"
     };

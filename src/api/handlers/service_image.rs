@@ -143,7 +143,8 @@ fn apply_fallback(
     let current = service.map_or("", |service| service.spec.task.container.image.as_str());
     let local = store.resolve_for_task(&requested.canonical());
     let running = store.resolve_for_task(current);
-    let remedy = "To use each node's own copy of the tag instead, pass --no-resolve-image.";
+    let remedy = "To use each node's own copy of the tag instead, pass --no-resolve-image, or \
+                  set 'pull_policy: never' in a Compose file.";
     match choose_fallback(requested, current, local.as_ref(), running.as_ref()) {
         Fallback::KeepCurrent => {
             service.into_iter().for_each(|service| keep_image(template, service));

@@ -175,3 +175,9 @@ fn a_lookup_ends_at_its_timeout() {
     let result = lookup(&[[Delay(3_000); 2]], "search lan", Duration::from_millis(50));
     assert!(result.contains("no name server answered (127.0.0.1: timed out)"), "{result}");
 }
+
+#[test]
+fn a_silent_server_leaves_time_for_all_search_domains() {
+    let servers = [[Ignore; 2], [Answer, NO_DATA]];
+    assert_eq!(lookup(&servers, "search a b c d lan", Duration::from_secs(4)), "[127.0.0.2]");
+}

@@ -18,7 +18,7 @@ use super::config::Config;
 use super::message::{A, AAAA, encode_name};
 use super::{exchange, order};
 
-/// How long a server is asked alone.
+/// How long a server is asked alone, during the first half of the lookup's time.
 const HEAD_START: Duration = Duration::from_secs(1);
 
 /// How long a usable IPv4 address waits for the IPv6 ones. Some routers drop AAAA queries.
@@ -91,7 +91,7 @@ impl Lookup<'_> {
         }
         let mut others = Box::pin(self.ask_in_order(&servers[1..], name, kind));
         let delayed = async {
-            Timer::after(HEAD_START).await;
+            Timer::at(self.halfway.min(Instant::now() + HEAD_START)).await;
             (false, (&mut others).await)
         };
         let (is_first, answer) = or(async { (true, (&mut first).await) }, delayed).await;

@@ -38,6 +38,15 @@ fn silent_ipv6_addresses_do_not_stall_a_pull() {
     assert!(error.contains("manifest unknown"), "{error}");
 }
 
+#[test]
+fn a_plain_http_registry_is_refused_with_the_setting_that_allows_it() {
+    enter_private_network();
+    let (dir, registry) = (TempDir::new(), Registry::start_at("10.99.0.1:0", "", ""));
+    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
+    let error = pull(&store, &format!("{}/a:1", registry.address)).0.unwrap_err();
+    assert!(error.contains("insecure-registries"), "{error}");
+}
+
 /// Starts a CONNECT proxy that reports the target of each tunnel.
 pub(super) fn start_proxy() -> (SocketAddr, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -236,7 +236,7 @@ pub(super) fn is_client_rejected(error: &Error) -> bool {
     matches!(error, Error::Io(error) if error.kind() == ErrorKind::PermissionDenied)
 }
 
-/// Replaces a certificate error with its cause and remedy.
+/// Replaces a TLS error with its cause and remedy.
 fn explain(error: io::Error, directory: &Path) -> Error {
     let directory = directory.display();
     let (kind, text) = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -251,6 +251,12 @@ fn explain(error: io::Error, directory: &Path) -> Error {
             Some(text) => (ErrorKind::InvalidData, text),
             None => return error.into(),
         },
+        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => (
+            ErrorKind::InvalidData,
+            "the server does not use TLS: to allow plain HTTP, add the registry to \
+             \"insecure-registries\" in /etc/skep/daemon.json on each node, and restart skep"
+                .to_owned(),
+        ),
         Some(rustls::Error::AlertReceived(
             alert @ (AlertDescription::CertificateRequired
             | AlertDescription::BadCertificate
