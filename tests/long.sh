@@ -251,6 +251,6 @@ need_rust
 mkdir -p target/long
 stage_commit=$(git describe --always --dirty)
 trap 'print_summary "${requested[@]}"; give_back' EXIT
-trap 'exit 130' INT
+trap 'exit 130' INT TERM
 run_stages "${requested[@]}"
 none_failed "${requested[@]}"

@@ -486,7 +486,11 @@ fn remove_cgroups(dir: &Path, leftovers: &mut Vec<String>) {
             at += 1;
         }
         for cgroup in cgroups.iter().rev().filter(|cgroup| cgroup.exists()) {
-            leftovers.push(format!("cgroup {}", cgroup.display()));
+            // On cgroup v2, a daemon's own cgroups stay until `skep uninstall`.
+            let home = Path::new("/sys/fs/cgroup").join(&name);
+            if ![home.join("daemon"), home.join("tasks"), home].contains(cgroup) {
+                leftovers.push(format!("cgroup {}", cgroup.display()));
+            }
             let deadline = Instant::now() + WAIT_TIMEOUT;
             while fs::remove_dir(cgroup).is_err() {
                 let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();

@@ -56,7 +56,9 @@ kernel_objects() {
     find /run/netns -mindepth 1 -printf 'netns %f\n'
     ip -o link | sed 's/^[0-9]*: \([^:@]*\).*/link \1/'
     nft list tables | sed 's/^/nft /'
-    find /sys/fs/cgroup -ignore_readdir_race -type d -name 'skep-*' -prune -printf 'cgroup %p\n'
+    # On v2, a daemon's own cgroups stay until `skep uninstall`.
+    find /sys/fs/cgroup -ignore_readdir_race -regextype egrep -type d -path '*/skep-*' \
+      ! -regex '/sys/fs/cgroup/skep-[0-9a-z]{4}(/daemon|/tasks)?' -prune -printf 'cgroup %p\n'
   } | sort
 }
 
@@ -107,6 +109,7 @@ case ${1:?usage: tests/lib/isolate.sh COMMAND [ARGUMENT…]} in
   mkdir "$work"/{home,lib,mnt}
   mkdir -m 1777 "$work/t"
   create_cgroups "$work/cgroups"
-  unshare --mount --net --uts --ipc --pid --fork --mount-proc --kill-child "$BASH" "$0" --mount "$work" "$@"
+  setpriv --pdeathsig KILL unshare --mount --net --uts --ipc --pid --fork --mount-proc --kill-child \
+    "$BASH" "$0" --mount "$work" "$@"
   ;;
 esac

@@ -19,13 +19,13 @@ test_leaks_are_reported() {
     ip netns add leak
     ip link add leak type bridge
     nft add table ip leak
-    mkdir "$(dirname "$(find /sys/fs/cgroup -name cgroup.procs -print -quit)")/skep-leak"
+    mkdir "$(dirname "$(find /sys/fs/cgroup -name cgroup.procs -print -quit)")/skep-leaked"
     sleep 1000 &
     until pgrep -x sleep; do :; done' 2>&1) || die "no leak was reported"
-  for leak in 'mount /run/leak' 'netns leak' 'link leak' 'nft table ip leak' 'cgroup .*/skep-leak' 'process sleep 1000'; do
+  for leak in 'mount /run/leak' 'netns leak' 'link leak' 'nft table ip leak' 'cgroup .*/skep-leaked' 'process sleep 1000'; do
     grep -qx "$leak" <<<"$output" || die "'$leak' was not reported: $output"
   done
-  expect "cgroups after a leak" '' "$(find /sys/fs/cgroup -ignore_readdir_race -name skep-leak)"
+  expect "cgroups after a leak" '' "$(find /sys/fs/cgroup -ignore_readdir_race -name skep-leaked)"
 }
 
 # The outer sandbox stands for a machine that has systemd, Docker and skep.

@@ -256,14 +256,16 @@ fn limits_of_the_cgroup_and_of_processes() {
     assert!(text.starts_with("99\n100\n1\n12345\n"), "{text}");
     assert_ne!((exit.code, text.lines().last()), (0, Some("20")), "forks must fail: {text}");
     let path = fixture.runtime().cgroups().path(&task(1).to_string());
-    for (controller, file, expected) in [
-        ("cpu", "cpu.cfs_quota_us", "50000"),
-        ("memory", "memory.limit_in_bytes", "67108864"),
-        ("pids", "pids.max", "10"),
+    let is_v2 = std::fs::exists("/sys/fs/cgroup/cgroup.controllers").unwrap();
+    for (controller, v1_file, v2_file, expected) in [
+        ("cpu", "cpu.cfs_quota_us", "cpu.max", "50000"),
+        ("memory", "memory.limit_in_bytes", "memory.max", "67108864"),
+        ("pids", "pids.max", "pids.max", "10"),
     ] {
+        let (controller, file) = if is_v2 { ("", v2_file) } else { (controller, v1_file) };
         let path = format!("/sys/fs/cgroup/{controller}{path}/{file}");
         let value = std::fs::read_to_string(&path).expect(&path);
-        assert_eq!(value.trim(), expected, "{path}");
+        assert_eq!(value.split_whitespace().next(), Some(expected), "{path}");
     }
 }
 

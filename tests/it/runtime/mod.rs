@@ -178,8 +178,9 @@ impl RuntimeFixture {
         let mut leaks: Vec<String> =
             mounts.lines().filter(|line| line.contains(base)).map(str::to_owned).collect();
         let parent = self.config.cgroup_parent.trim_start_matches('/');
-        for hierarchy in std::fs::read_dir("/sys/fs/cgroup").unwrap() {
-            let path = hierarchy.unwrap().path().join(parent);
+        let hierarchies = std::fs::read_dir("/sys/fs/cgroup").unwrap().map(|it| it.unwrap().path());
+        for hierarchy in hierarchies.chain(["/sys/fs/cgroup".into()]) {
+            let path = hierarchy.join(parent);
             if path.exists() {
                 leaks.push(path.display().to_string());
             }
