@@ -25,13 +25,13 @@ spawn() {
   nsenter "--net=/run/netns/$swarm_ns$1" "${@:2}" >>"$work/log" 2>&1 </dev/null &
 }
 
-# A mount namespace whose changes to /etc, /var and /run stay in $work.
+# A mount namespace whose changes to /etc, /var/lib, /var/log and /run stay in $work.
 # shellcheck disable=SC2016 # The inner shell expands its arguments.
 spawn 1 unshare --mount --uts sh -ec '
   mkdir "$0/layers"
   mount -t tmpfs none "$0/layers"
-  for dir in etc var; do
-    mkdir "$0/layers/$dir" "$0/layers/$dir.work"
+  for dir in etc var/lib var/log; do
+    mkdir -p "$0/layers/$dir" "$0/layers/$dir.work"
     mount -t overlay none -o "lowerdir=/$dir,upperdir=$0/layers/$dir,workdir=$0/layers/$dir.work" "/$dir"
   done
   mount -t tmpfs none /run
