@@ -37,6 +37,7 @@ stop_servers() {
   registry_stop "$work/registry"
   kill "${server_pids[@]}"
   wait "${server_pids[@]}"
+  ip link del br0
 }
 
 build_release() {
