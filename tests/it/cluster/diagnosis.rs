@@ -302,6 +302,10 @@ fn disable_memory_controller(node: &mut Node) {
     node.program = node.dir.join("wrapper");
     run_checked(std::process::Command::new("install").arg(source).arg(&node.program));
     node.start_daemon();
+    // The daemon has read the list. runc would refuse a list that is a mount point.
+    let script = "all=/sys/fs/cgroup/cgroup.controllers; [ ! -e $all ] || umount $all";
+    let pid = node.daemon_pid().to_string();
+    run_checked(std::process::Command::new("nsenter").args(["-m", "-t", &pid, "sh", "-c", script]));
 }
 
 #[test]
