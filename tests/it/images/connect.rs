@@ -6,7 +6,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use skep::base::error_chain;
 use skep::host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
+use skep::model::image::reference::Reference;
 
 use super::pull::{certificates, pull};
 use super::registry::Registry;
@@ -43,7 +45,8 @@ fn a_plain_http_registry_is_refused_with_the_setting_that_allows_it() {
     enter_private_network();
     let (dir, registry) = (TempDir::new(), Registry::start_at("10.99.0.1:0", "", ""));
     let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
-    let error = pull(&store, &format!("{}/a:1", registry.address)).0.unwrap_err();
+    let reference = Reference::parse(&format!("{}/a:1", registry.address)).unwrap();
+    let error = error_chain::format(&store.distribution(&reference, None).unwrap_err());
     assert!(error.contains("insecure-registries"), "{error}");
 }
 
