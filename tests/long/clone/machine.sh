@@ -18,6 +18,8 @@ cp -a /var/lib/dpkg /var/tmp/lib
 mount --bind /var/tmp/lib /var/lib
 # systemd does this on a real machine, but not in a container.
 mount --make-rshared /
+# A test expects this device of a real machine in a privileged container.
+mknod -m 600 /dev/kmsg c 1 11
 
 for package in "$files"/*.deb; do dpkg-deb --fsys-tarfile "$package" | tar -C / -x --keep-directory-symlink; done
 groupadd --force --system docker
