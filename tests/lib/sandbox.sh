@@ -38,7 +38,7 @@ boot() {
   # Not recursive: with securityfs, skep would replace and unload the host's AppArmor profile.
   mount --bind /sys "$root/sys"
   enter_cgroups "$work/cgroups" "$root"
-  mount -t tmpfs tmpfs "$root/dev"
+  mount -t tmpfs -o mode=755 tmpfs "$root/dev"
   mkdir "$root/dev/net"
   for device in /dev/{null,zero,full,random,urandom,tty,fuse,net/tun,loop*}; do
     [ ! -e "$device" ] || cp -a "$device" "$root$device"
