@@ -37,7 +37,9 @@ machine_state() {
   systemctl show --property Id,ActiveState,MainPID,NRestarts skep skep-tasks docker
   systemctl list-units --all --plain --no-legend 'skep*'
   find /etc/{skep,systemd} /usr/local/bin /var/lib/skep -printf '%p %s %T@\n' | sort
-  ls /run /var/lib /var/tmp
+  # Other programs share /run/netns, so the demo leaves that directory, empty.
+  ls --ignore netns /run /var/lib /var/tmp
+  [ ! -e /run/netns ] || ls /run/netns
   find /sys/fs/cgroup -type d -name 'skep*' | sort
   pgrep -a skep
   skep ps --all --quiet

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the README's two commands from a fresh clone of HEAD, on a machine that has just booted with
 # systemd and an empty /run. Docker and an installed skep run there, and must not change.
-#   usage: sudo tests/long/clone/run.sh [demo] [gate] [STAGE_OF_THE_GATE…]    (default: demo gate)
+#   usage: sudo tests/long/clone/run.sh [gate] [demo] [STAGE_OF_THE_GATE…]    (default: gate demo)
 # SKEP names the binary to install.
 #
 # The machine is tests/lib/sandbox.sh. It has no network, so it gets this machine's packages, crates
@@ -10,7 +10,7 @@ set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
 
-[ $# -gt 0 ] || set -- demo gate
+[ $# -gt 0 ] || set -- gate demo
 need_skep debug
 need_gate_tools
 need_actionlint
