@@ -1,5 +1,5 @@
 //! Tests that the names of registries, proxies and managers resolve with name servers on which both
-//! C libraries fail: glibc waits for the silent first server, and musl believes the third.
+//! C libraries fail: glibc waits for the silent first server, and musl accepts the third.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
