@@ -94,18 +94,25 @@ impl ImageStore {
                 return Ok(record);
             }
         }
-        // Hash first, so that an existing layer is not written again.
-        let mut hashing = HashingReader::new(layer_tar(file, binary.bytes));
-        std::io::copy(&mut hashing, &mut std::io::sink()).map_err(io)?;
-        let (diff_id, _) = hashing.finish();
+        let mut tar = layer_tar(file, binary.bytes);
+        // If the layer may exist, hash it first, so that it is not written again.
+        let (diff_id, staged) = if self.has_layer_of_size(binary.bytes) {
+            let mut hashing = HashingReader::new(tar);
+            std::io::copy(&mut hashing, &mut std::io::sink()).map_err(io)?;
+            (hashing.finish().0, None)
+        } else {
+            let (temp, layer) = inner.stage_layer(None, &mut tar, inner.limits())?;
+            (layer.diff_id, Some((temp, layer)))
+        };
         let config = self.hello_config(&binary, diff_id);
         let id = digest_of(config.as_bytes());
         let pins = inner.pin([diff_id, id]);
         let layer = {
             let _claimed = inner.claim(Claim::Layer(diff_id));
-            match inner.layer(&diff_id)? {
-                Some(layer) => layer,
-                None => {
+            match (inner.layer(&diff_id)?, staged) {
+                (Some(layer), _) => layer,
+                (None, Some((temp, layer))) => inner.publish_layer(&temp, layer)?,
+                (None, None) => {
                     let file = File::open(path).map_err(io)?;
                     inner.unpack_layer(diff_id, layer_tar(file, binary.bytes))?
                 }
@@ -127,6 +134,11 @@ impl ImageStore {
         drop(pins);
         *cached = Some(HelloImage { binary, id });
         Ok(record)
+    }
+
+    fn has_layer_of_size(&self, bytes: u64) -> bool {
+        let state = self.inner.state.lock();
+        state.images.values().flat_map(|image| &image.layers).any(|layer| layer.bytes == bytes)
     }
 
     fn hello_config(&self, binary: &BinaryVersion, diff_id: Digest) -> String {
@@ -153,8 +165,7 @@ impl ImageStore {
 /// A tar stream with the program as `/skep`.
 fn layer_tar(file: File, bytes: u64) -> impl Read {
     let padding = bytes.next_multiple_of(TAR_BLOCK_BYTES) - bytes + 2 * TAR_BLOCK_BYTES;
-    // If the binary is replaced and the read ends early, zeros preserve the archive's length and
-    // the digest check catches it.
+    // If the read ends early, zeros preserve the archive's length.
     let content = file.chain(std::io::repeat(0)).take(bytes);
     Cursor::new(header(bytes)).chain(content).chain(std::io::repeat(0).take(padding))
 }

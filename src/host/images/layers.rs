@@ -60,9 +60,14 @@ impl Inner {
         source: &mut dyn Read,
         limits: &Limits,
     ) -> Result<StoredLayer> {
-        let (temp, layer) = self.stage_layer(expected, source, limits)?;
+        let (temp, layer) = self.stage_layer(Some(expected), source, limits)?;
+        self.publish_layer(&temp, layer)
+    }
+
+    /// Moves a staged layer into the store. The caller must hold its claim.
+    pub(super) fn publish_layer(&self, temp: &TempPath, layer: StoredLayer) -> Result<StoredLayer> {
         // Leftovers of a layer whose files are gone would block the rename.
-        let path = self.root.join("layers").join(expected.hex());
+        let path = self.root.join("layers").join(layer.diff_id.hex());
         let leftovers = self.temp("remains");
         let moved = ignore_not_found(fs::rename(&path, &leftovers.0));
         moved.map_err(|e| ImageError::io("move away", &path, e))?;
@@ -70,10 +75,10 @@ impl Inner {
         Ok(layer)
     }
 
-    /// Builds a layer's directory in `tmp`, verifies its diff id and syncs it.
+    /// Builds a layer's directory in `tmp`, verifies its diff id if that is known, and syncs it.
     pub(super) fn stage_layer(
         &self,
-        expected: Digest,
+        expected: Option<Digest>,
         source: &mut dyn Read,
         limits: &Limits,
     ) -> Result<(TempPath, StoredLayer)> {
@@ -84,7 +89,7 @@ impl Inner {
         let unpacked = unpack(source, &fs_path, limits)?;
         failpoint::hit(Point::ImageUnpacked);
         let diff_id = unpacked.diff_id;
-        if expected != diff_id {
+        if let Some(expected) = expected.filter(|expected| *expected != diff_id) {
             let what = "the unpacked layer".to_owned();
             return Err(ImageError::DigestMismatch { what, expected, actual: diff_id });
         }

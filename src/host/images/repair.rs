@@ -50,7 +50,7 @@ impl Inner {
         if found.is_empty() {
             return Ok(());
         }
-        let (temp, _) = self.stage_layer(diff_id, &mut open()?, limits)?;
+        let (temp, _) = self.stage_layer(Some(diff_id), &mut open()?, limits)?;
         let fresh = temp.0.join("fs");
         // Entries that later ones replace differ in a fresh copy too.
         if differences(&mut open()?, &fresh, limits)? == found {

@@ -444,6 +444,30 @@ fn hello_image_contains_the_binary_and_runs_as_pid_1() {
 }
 
 #[test]
+fn hello_image_is_built_in_one_pass_and_reused_after_a_restart() {
+    const PROGRAM_BYTES: u64 = 1 << 20;
+    let dir = TempDir::new();
+    let program = dir.path("program");
+    fs::File::create(&program).unwrap().set_len(PROGRAM_BYTES).unwrap();
+    let bytes_read = || {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+    };
+    let store = open(&dir.path("store"));
+    let before = bytes_read();
+    let record = store.ensure_hello_from(&program).unwrap();
+    assert_eq!((bytes_read() - before) / PROGRAM_BYTES, 1, "passes over the program");
+    drop(store);
+
+    // Staging a layer would change this directory.
+    let store = open(&dir.path("store"));
+    let staging = dir.path("store").join("tmp");
+    fs::File::open(&staging).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert_eq!(store.ensure_hello_from(&program).unwrap(), record);
+    assert_eq!(fs::metadata(&staging).unwrap().modified().unwrap(), std::time::UNIX_EPOCH);
+}
+
+#[test]
 fn hello_image_is_built_on_demand() {
     let dir = TempDir::new();
     let store = open(&dir.path("store"));
