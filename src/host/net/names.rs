@@ -50,6 +50,11 @@ pub struct Names {
 }
 
 impl Names {
+    /// Whether the nft table with this name belongs to any daemon.
+    pub(super) fn is_table(name: &str) -> bool {
+        name == "skep" || name.starts_with("skep_")
+    }
+
     /// The names of the daemon with this data root.
     #[must_use]
     pub fn new(data_root: &Path) -> Self {

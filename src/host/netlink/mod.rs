@@ -11,7 +11,7 @@ mod floating_ip;
 mod link;
 mod message;
 pub mod nflog;
-mod nft_events;
+mod nftables;
 mod route;
 mod subnet_rules;
 
@@ -28,7 +28,7 @@ pub(crate) use floating_ip::is_floating_label;
 pub use link::Link;
 pub(crate) use link::{Mac, VethPair};
 use message::{HEADER_LEN, Request, Response, attributes, messages};
-pub(crate) use nft_events::NftEvents;
+pub(crate) use nftables::{NftEvents, nft_table_names};
 pub(crate) use route::{Route, RouteKind};
 
 /// Receive timeout. The kernel normally responds immediately.
@@ -129,7 +129,7 @@ impl Socket {
         Self::open_protocol(NETLINK_ROUTE)
     }
 
-    /// Opens a socket for [`conntrack`].
+    /// Opens a socket for [`conntrack`] and nftables.
     pub(crate) fn open_netfilter() -> Result<Self> {
         Self::open_protocol(NETLINK_NETFILTER)
     }

@@ -25,9 +25,9 @@ use nix::sys::inotify::Inotify;
 pub use self::active::active_firewall;
 use self::chains::{Hook, Syntax, Table, accept_rules};
 use self::legacy::Iptables;
-use super::{Net, NetError, Result, TableState};
+use super::{Names, Net, NetError, Result, TableState};
 use crate::base::error_chain;
-use crate::host::netlink::NftEvents;
+use crate::host::netlink::{NftEvents, nft_table_names};
 use crate::host::os::poll;
 
 /// An iptables-legacy change that failed. The daemon does not repeat it, because each attempt
@@ -124,6 +124,10 @@ impl Net {
     }
 
     fn foreign_tables(&self) -> Result<Vec<Table>> {
+        // Most nodes have no firewall, and starting nft is slow on a small board.
+        if nft_table_names().is_ok_and(|names| names.iter().all(|it| Names::is_table(it))) {
+            return Ok(Vec::new());
+        }
         let mut tables = nftables::parse(&self.nft.ruleset().map_err(NetError::Nft)?);
         tables.retain(|it| !it.name.starts_with("inet skep") && it.name != firewalld::PANIC_TABLE);
         Ok(tables)

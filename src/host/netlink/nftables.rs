@@ -1,4 +1,5 @@
-//! Monitors nftables changes made by other programs. Rules themselves are changed through `nft`.
+//! Lists the nftables tables, and monitors the changes that other programs make. Rules themselves
+//! are read and changed through `nft`.
 //!
 //! The kernel sends one message for each change to any table in the namespace, so no polling is
 //! needed.
@@ -11,23 +12,39 @@ use netlink_sys::{Socket as RawSocket, SocketAddr};
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
 
-use super::{NetlinkError, Result, attributes, messages};
+use super::{NetlinkError, Request, Response, Result, Socket, attributes, messages};
 
 /// `NFNLGRP_NFTABLES`.
 const GROUP: u32 = 7;
 
-/// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_DELTABLE`, `NFT_MSG_NEWCHAIN`, `NFT_MSG_NEWRULE` and
-/// `NFT_MSG_DELRULE`.
+/// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_GETTABLE`, `NFT_MSG_DELTABLE`, `NFT_MSG_NEWCHAIN`,
+/// `NFT_MSG_NEWRULE` and `NFT_MSG_DELRULE`.
+const GET_TABLE: u16 = 10 << 8 | 1;
 const TABLE_REMOVED: u16 = 10 << 8 | 2;
 const CHAIN_CHANGED: u16 = 10 << 8 | 3;
 const RULE_ADDED: u16 = 10 << 8 | 6;
 const RULE_REMOVED: u16 = 10 << 8 | 8;
 
+/// An nfnetlink header that selects every address family.
+const ALL_FAMILIES: [u8; 4] = [0; 4];
+
 /// Length of the headers of netlink and nfnetlink.
-const HEADERS_LEN: usize = 16 + 4;
+const HEADERS_LEN: usize = 16 + ALL_FAMILIES.len();
 
 /// `NFTA_TABLE_NAME`, `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 const NAME_ATTR: u16 = 1;
+
+/// The names of the tables of every address family in the calling thread's namespace.
+pub(crate) fn nft_table_names() -> Result<Vec<String>> {
+    let request = Request::new(GET_TABLE, &ALL_FAMILIES);
+    let tables = Socket::open_netfilter()?.dump("list the nft tables", request)?;
+    let name = |table: &Response| {
+        let fields = table.body.get(ALL_FAMILIES.len()..)?;
+        let (_, name) = attributes(fields).find(|(kind, _)| *kind == NAME_ATTR)?;
+        Some(String::from_utf8_lossy(name.strip_suffix(b"\0")?).into_owned())
+    };
+    Ok(tables.iter().filter_map(name).collect())
+}
 
 /// A subscription to nftables changes in the namespace of the thread that opened it.
 #[derive(Debug)]
