@@ -3,6 +3,12 @@
 #
 # Clippy is the compiler, so linting needs no second pass over the source. It generates slower code,
 # so rustc compiles the two libraries; their unit tests contain all their code.
+case " $* " in *" --crate-name "[a-z]*)
+  # Keeps skep's assertions and overflow checks, but not the pointer checks that the standard
+  # library inlines into its callers. They would add a tenth to the compile time.
+  set -- "$@" -C debug-assertions=off -C overflow-checks=on -A explicit_builtin_cfgs_in_flags --cfg debug_assertions
+  ;;
+esac
 case " $* " in
   # Optimising these unit tests would take longer than running them.
   *" --crate-name skep_core "*" --test "*) exec clippy-driver "$@" -C opt-level=0 -C codegen-units=16 ;;

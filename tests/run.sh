@@ -9,9 +9,12 @@ cd "$top"
 . tests/lib/stages.sh
 
 # `lints` compiles the unit tests while the stages before `units` wait for their nodes.
-all=(format shell javascript build simulation lints layout serial systemd harness integration units)
+all=(format shell javascript build simulation lints core layout serial systemd harness integration units)
 # These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
-background=(format shell javascript lints simulation)
+background=(format shell javascript lints simulation core)
+# This runs only on request, as a stage of tests/long.sh.
+[[ " $* " != *" variants "* ]] || all+=(variants)
+threads=${TEST_THREADS:-10}
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
 timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 30m)
@@ -50,13 +53,17 @@ stage_layout() {
   sha256sum --quiet --check tests/data/released/SHA256SUMS || die "a file of a released format has changed: restore it"
 }
 
-stage_units() {
+# Runs the unit tests whose executables the grep arguments select.
+run_unit_tests() {
   local binary binaries
-  test_binaries --lib --bins >"$out/units.path"
-  mapfile -t binaries <"$out/units.path"
-  [[ ${binaries[*]} = */deps/skep_core-* ]] || die "cargo did not build the unit tests of skep-core"
-  for binary in "${binaries[@]}"; do run_tests tests/lib/isolate.sh "$binary"; done
+  binaries=$(test_binaries --lib --bins | grep "$@")
+  while read -r -u 3 binary; do run_tests tests/lib/isolate.sh "$binary"; done 3<<<"$binaries"
 }
+
+# The tests of skep-core use no clock, so they can wait for an idle core.
+stage_core() { run_unit_tests /deps/skep_core-; }
+
+stage_units() { run_unit_tests -v /deps/skep_core-; }
 
 stage_shell() {
   find .ci .config cross src systemd tests -type f \( -name '*.sh' -o -name '*.openrc' -o -path .ci/run \) |
@@ -82,18 +89,20 @@ stage_lints() {
 
 stage_simulation() { gate_cargo test --test sim; }
 
-stage_integration() {
-  run_tests "$(<"$out/it.path")" --test-threads "${TEST_THREADS:-6}" --exact "${serial[@]/#/--skip=}"
-}
+# usage: run_integration_tests THREADS ARGUMENT…
+run_integration_tests() { run_tests "$(<"$out/it.path")" --test-threads "$1" --exact "${@:2}"; }
 
 stage_serial() {
-  local binary name
-  binary=$(<"$out/it.path")
-  for name in "${serial[@]}"; do
-    [ -n "$("$binary" --list --format terse --exact "$name")" ] || die "tests/it/serial.txt: no test $name"
-  done
-  run_tests "$binary" --test-threads 1 --exact "${serial[@]}"
+  local unknown
+  "$(<"$out/it.path")" --list --format terse | sed 's/: test$//' >"$out/it.names"
+  unknown=$(printf '%s\n' "${serial[@]}" "${long[@]}" | grep -vxFf "$out/it.names") || :
+  [ -z "$unknown" ] || die "tests/it/serial.txt or long.txt names tests that do not exist: $unknown"
+  run_integration_tests 1 "${serial[@]}"
 }
+
+stage_integration() { run_integration_tests "$threads" "${serial[@]/#/--skip=}" "${long[@]/#/--skip=}"; }
+
+stage_variants() { run_integration_tests "$threads" "${long[@]}"; }
 
 stage_systemd() { tests/systemd.sh "$(built_skep debug)"; }
 
@@ -101,11 +110,12 @@ stage_harness() { tests/lib/self-test.sh; }
 
 declare -A running=()
 
+# usage: start_in_background STAGE NICENESS
 start_in_background() {
   # Job control gives the stage its own process group, so that `finish` can stop its children too.
   set -m
   (
-    renice -n 19 -p "$BASHPID" >/dev/null
+    renice -n "$2" -p "$BASHPID" >/dev/null
     run_stage "$1"
     none_failed "$1"
   ) </dev/null >"$out/$1.log" 2>&1 &
@@ -113,9 +123,10 @@ start_in_background() {
   set +m
 }
 
+# usage: wait_for_background STAGE…
 wait_for_background() {
   local name status=0
-  for name in "${!running[@]}"; do
+  for name; do
     wait "${running[$name]}" || status=1
     unset "running[$name]"
     cat "$out/$name.log"
@@ -126,7 +137,7 @@ wait_for_background() {
 finish() {
   local pid
   for pid in "${running[@]}"; do kill -- "-$pid" 2>/dev/null || :; done
-  wait_for_background || :
+  wait_for_background "${!running[@]}" || :
   sed -n 's/^test \([^ ]*\) .*<\([0-9.]*\)s>$/\2 \1/p' "$out/tests.log" | sort -rn >"$out/test-times.txt"
   say $'\n'"seconds per test: $out/test-times.txt"
   print_summary "${all[@]}"
@@ -136,26 +147,35 @@ finish() {
 requested=" ${*:-${all[*]}} "
 for name; do
   [[ " ${all[*]} " = *" $name "* ]] || die "usage: tests/run.sh [STAGE…]    STAGE is one of: ${all[*]}"
-  case $name in layout | integration | serial | systemd) requested+="build " ;; esac
+  case $name in layout | integration | serial | systemd | variants) requested+="build " ;; esac
 done
 
 need_root tests/run.sh
-need_gate_tools
+need_packages gcc:gcc make:make
+need_rust
 
 mapfile -t serial < <(grep '^[a-z]' tests/it/serial.txt)
+mapfile -t long < <(grep '^[a-z]' tests/it/long.txt)
 rm -rf "$out"
 mkdir -p "$out"
 touch "$out/tests.log"
 stage_results=$out/stages.txt
 trap finish EXIT
 
+# The build needs none of the other tools, so it runs while they are installed.
+[[ $requested != *" build "* ]] || start_in_background build 0
+need_gate_tools
+
 for name in "${all[@]}"; do
   [[ $requested = *" $name "* ]] || continue
-  if [[ " ${background[*]} " = *" $name "* ]]; then
-    start_in_background "$name"
+  if [ "$name" = build ]; then
+    say "building skep and its tests"
+    wait_for_background build
+  elif [[ " ${background[*]} " = *" $name "* ]]; then
+    start_in_background "$name" 19
   else
     run_stage "$name"
     none_failed "$name"
   fi
 done
-wait_for_background
+wait_for_background "${!running[@]}"

@@ -24,7 +24,7 @@ pub(crate) fn unlock_and_wait(node: &Node, key: &str) {
 }
 
 fn state(node: &Node) -> String {
-    node.api("/info")["Swarm"]["LocalNodeState"].as_str().unwrap_or_default().to_owned()
+    node.info()["Swarm"]["LocalNodeState"].as_str().unwrap_or_default().to_owned()
 }
 
 /// The key in what a command printed.

@@ -30,7 +30,7 @@ pub(crate) fn with_passphrase(node: &Node, [command, file]: &[&str; 2]) -> [Stri
 }
 
 fn assert_blank(node: &Node) {
-    assert_eq!(node.api("/info")["Swarm"]["LocalNodeState"], "inactive");
+    assert_eq!(node.info()["Swarm"]["LocalNodeState"], "inactive");
     for dir in ["node", "raft"] {
         let files = fs::read_dir(node.data_root().join(dir)).into_iter().flatten();
         let names: Vec<_> = files.map(|file| file.unwrap().file_name()).collect();

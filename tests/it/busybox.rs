@@ -51,8 +51,9 @@ pub(crate) fn archive(tarball: &Path, name: &str, root: &Path, config: &serde_js
     let mut tar = Command::new("tar");
     tar.args(["--sort=name", "--mtime=2020-01-01", "-C"]).arg(root);
     run_checked(tar.arg("-cf").arg(stage.join("layer.tar")).arg("."));
-    let sum = Command::new("sha256sum").arg(stage.join("layer.tar")).output().expect("sha256sum");
-    let digest = String::from_utf8_lossy(&sum.stdout).split(' ').next().expect("digest").to_owned();
+    let layer = fs::read(stage.join("layer.tar")).expect("layer");
+    let sum = ring::digest::digest(&ring::digest::SHA256, &layer);
+    let digest: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let config = serde_json::json!({
         "architecture": std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64"),
         "os": "linux",

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::budgets::time_budget;
+use crate::budgets::{rounds, time_budget};
 use crate::node::{Node, run_checked};
 use crate::service::{kill, task_pid};
 
@@ -152,7 +152,7 @@ fn log_recovers_after_concurrent_writes_on_a_full_disk() {
     // Use specs of several KB, so that the log soon needs another block.
     let label = "x".repeat(6_000);
     let error_count = || node.daemon_log().matches("no space left for the log").count();
-    for round in 0..4 {
+    for round in 0..rounds(1, 4) {
         let before = error_count();
         node.fill_disk(&ballast);
         let names: Vec<String> = (0..20).map(|n| format!("r{round}n{n}")).collect();

@@ -19,7 +19,7 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Bounds of the delay between two polls of a condition.
 const POLL_MIN: Duration = Duration::from_millis(20);
-const POLL_MAX: Duration = Duration::from_millis(150);
+const POLL_MAX: Duration = Duration::from_millis(250);
 
 static NEXT_NODE: AtomicU32 = AtomicU32::new(0);
 
@@ -314,6 +314,11 @@ impl Node {
         serde_json::from_str(&body).unwrap_or_else(|err| panic!("{path}: {err}: {body}"))
     }
 
+    /// The node's `/info` without its warnings, for which the daemon would run nft twice.
+    pub(crate) fn info(&self) -> serde_json::Value {
+        self.api("/info?skipNodeWarnings=1")
+    }
+
     /// The response body of a GET. Tests poll with this, and a curl process per poll would use more
     /// CPU than the daemon. HTTP/1.0 rules out chunked responses.
     pub(crate) fn api_get(&self, path: &str) -> io::Result<String> {
@@ -349,7 +354,8 @@ impl Node {
 
     /// Polls until `probe` returns `Some`.
     pub(crate) fn wait<T>(&self, description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let start = Instant::now();
+        let deadline = start + WAIT_TIMEOUT;
         loop {
             let probe_start = Instant::now();
             if let Some(found) = probe() {
@@ -360,8 +366,9 @@ impl Node {
                 "timed out waiting for: {description}\n{}",
                 self.describe_services()
             );
-            // Expensive probes run less often, which leaves CPU for the daemons.
-            std::thread::sleep((3 * probe_start.elapsed()).clamp(POLL_MIN, POLL_MAX));
+            // Expensive probes and long waits poll less often, which leaves CPU for the daemons.
+            let delay = (3 * probe_start.elapsed()).max(start.elapsed() / 10);
+            std::thread::sleep(delay.clamp(POLL_MIN, POLL_MAX));
         }
     }
 

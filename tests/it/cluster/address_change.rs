@@ -80,7 +80,7 @@ fn offline_node_rejoins_after_key_rotation_and_manager_move() {
 fn worker_restarts_after_its_original_manager_is_gone() {
     let mut cluster = Cluster::swarm(&["manager", "manager", "worker"]);
     cluster.nodes[3].wait("the worker has stored all managers", || {
-        let count = cluster.nodes[3].api("/info")["Swarm"]["RemoteManagers"].as_array()?.len();
+        let count = cluster.nodes[3].info()["Swarm"]["RemoteManagers"].as_array()?.len();
         (count == 3).then_some(())
     });
     cluster.nodes[3].stop_daemon();
@@ -104,7 +104,7 @@ fn a_node_that_was_off_while_its_only_manager_was_replaced_comes_back() {
         (cluster.nodes[1].skep(&["node", "demote", &old]).code == 0).then_some(())
     });
     cluster.nodes[0].wait("the node is a worker", || {
-        (cluster.nodes[0].api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
+        (cluster.nodes[0].info()["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.nodes[0].stop_daemon();
     cluster.nodes[2].start_daemon();

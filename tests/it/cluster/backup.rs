@@ -137,7 +137,7 @@ fn workers_keep_their_containers_when_an_older_backup_is_restored_elsewhere() {
     cluster.nodes[0].start_daemon();
     let old = &cluster.nodes[0];
     old.wait("the old manager is a worker", || {
-        (old.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
+        (old.info()["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(3, 0, "ready");
 }

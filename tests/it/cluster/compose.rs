@@ -92,7 +92,7 @@ fn replicas_share_their_volume_and_move_with_it() {
     project.ok("exec --index 2 web touch /own/file");
 
     let empty = cluster.nodes.iter().find(|it| it.ok(&["volume", "ls", "-q"]).is_empty());
-    let target = empty.expect("a node without a copy").api("/info")["Swarm"]["NodeID"].take();
+    let target = empty.expect("a node without a copy").info()["Swarm"]["NodeID"].take();
     project.node.ok(&["volume", "move", "app_data", target.as_str().unwrap()]);
     project.ok("run web $ echo moved >>/data/file");
     project.ok("down");
@@ -104,8 +104,7 @@ fn replicas_share_their_volume_and_move_with_it() {
 #[test]
 fn a_migration_is_repeated_only_by_the_next_up() {
     let cluster = Cluster::swarm(&["worker"]);
-    let [manager, worker] =
-        [0, 1].map(|it| cluster.nodes[it].api("/info")["Swarm"]["NodeID"].take());
+    let [manager, worker] = [0, 1].map(|it| cluster.nodes[it].info()["Swarm"]["NodeID"].take());
     let project = Project::new(
         &cluster.nodes[0],
         "

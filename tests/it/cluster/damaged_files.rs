@@ -436,7 +436,7 @@ impl Fixture {
         self.cluster.nodes[self.subject].start_daemon();
         // A manager that only replicates the log again stays the same node.
         if self.setup != OneOfThreeManagers {
-            assert_eq!(self.node().api("/info")["Swarm"]["LocalNodeState"], "inactive");
+            assert_eq!(self.node().info()["Swarm"]["LocalNodeState"], "inactive");
             for page in pages {
                 assert_eq!(fs::read_to_string(page).unwrap(), PAGE_TEXT);
             }

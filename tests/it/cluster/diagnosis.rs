@@ -94,7 +94,7 @@ const CHECK: &[&str] = &["check", "--cluster"];
 /// Waits until the check prints all of `expected`, with `failures` failed rows. Spaces are
 /// collapsed, and the host name that all nodes share is removed.
 fn expect_check(manager: &Node, failures: usize, expected: &[&str]) {
-    let hostname = format!("{}@", manager.api("/info")["Name"].as_str().expect("name"));
+    let hostname = format!("{}@", manager.info()["Name"].as_str().expect("name"));
     manager.wait(&format!("the check prints {expected:?}"), || {
         let output = manager.skep(CHECK);
         eprintln!("{}{}", output.out, output.err);

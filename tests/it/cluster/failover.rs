@@ -15,7 +15,7 @@ fn task_ids(manager: &Node) -> BTreeSet<String> {
 }
 
 fn hostname(node: &Node) -> String {
-    node.api("/info")["Name"].as_str().expect("a host name").to_owned()
+    node.info()["Name"].as_str().expect("a host name").to_owned()
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn join_from_file_waits_for_the_manager() {
     });
 
     // The swarm information shown on a worker.
-    let swarm = cluster.nodes[1].api("/info")["Swarm"].clone();
+    let swarm = cluster.nodes[1].info()["Swarm"].clone();
     assert_eq!(swarm["NodeAddr"], address(1), "{swarm}");
     assert_eq!(swarm["RemoteManagers"][0]["Addr"], "10.9.0.1:2377", "{swarm}");
     assert_eq!(swarm["RemoteManagers"][0]["NodeID"], cluster.id(0), "{swarm}");

@@ -8,6 +8,7 @@ mod schedules;
 mod sidecars;
 mod walkthrough;
 
+use std::io::Write as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -72,10 +73,8 @@ impl Cluster {
     /// Connects existing hosts.
     pub(crate) fn from_nodes(nodes: Vec<Node>) -> Self {
         let bridge = format!("{}b", nodes[0].netns);
-        let ip = |args: &[&str]| run_checked(Command::new("ip").args(args));
-        ip(&["netns", "add", &bridge]);
-        ip(&["-n", &bridge, "link", "add", "br0", "type", "bridge"]);
-        ip(&["-n", &bridge, "link", "set", "br0", "up"]);
+        run_checked(Command::new("ip").args(["netns", "add", &bridge]));
+        run_ip(&bridge, "link add br0 up type bridge");
         let cluster = Self { nodes, bridge };
         (0..cluster.nodes.len()).for_each(|n| cluster.attach_interface(n));
         cluster
@@ -83,17 +82,11 @@ impl Cluster {
 
     /// Creates a host's interface. A power cut removes it.
     fn attach_interface(&self, n: usize) {
-        let ip = |args: &[&str]| run_checked(Command::new("ip").args(args));
-        let (ns, bridge) = (self.nodes[n].netns.as_str(), self.bridge.as_str());
-        let (port, address) = (format!("p{n}"), format!("{}/24", address(n)));
-        ip(&[
-            "-n", ns, "link", "add", "eth0", "type", "veth", "peer", "name", &port, "netns", bridge,
-        ]);
-        ip(&["-n", ns, "addr", "add", &address, "dev", "eth0"]);
-        ip(&["-n", ns, "link", "set", "eth0", "up"]);
-        ip(&["-n", ns, "route", "add", "default", "via", "10.9.0.254"]);
-        ip(&["-n", bridge, "link", "set", &port, "master", "br0"]);
-        ip(&["-n", bridge, "link", "set", &port, "up"]);
+        let (netns, address) = (&self.nodes[n].netns, address(n));
+        let link = format!("link add p{n} up master br0 type veth peer name eth0 netns {netns}");
+        run_ip(&self.bridge, &link);
+        let route = "route add default via 10.9.0.254";
+        run_ip(netns, &format!("addr add {address}/24 dev eth0\nlink set eth0 up\n{route}"));
     }
 
     /// Gives a host a new interface after a power cut, once the kernel has removed the old one.
@@ -141,7 +134,7 @@ impl Cluster {
     }
 
     pub(crate) fn id(&self, n: usize) -> String {
-        self.nodes[n].api("/info")["Swarm"]["NodeID"].as_str().unwrap_or_default().to_owned()
+        self.nodes[n].info()["Swarm"]["NodeID"].as_str().unwrap_or_default().to_owned()
     }
 
     /// Waits until one node reports another in `state`. Returns the elapsed time.
@@ -182,6 +175,14 @@ impl Cluster {
             self.states(observer).contains(&expected).then_some(())
         });
     }
+}
+
+/// Runs one `ip` command for each line, in a single process.
+fn run_ip(netns: &str, lines: &str) {
+    let (reader, mut writer) = std::io::pipe().expect("pipe");
+    writeln!(writer, "{lines}").expect("pipe");
+    drop(writer);
+    run_checked(Command::new("ip").args(["-n", netns, "-batch", "-"]).stdin(reader));
 }
 
 pub(crate) fn address(n: usize) -> String {
@@ -269,7 +270,7 @@ fn a_node_becomes_a_manager_and_a_worker_again() {
         let output = first.ok(&["node", "promote", &id]);
         assert_eq!(output, format!("Node {id} promoted to a manager in the swarm."));
         second.wait("the node is a manager", || {
-            (second.api("/info")["Swarm"]["ControlAvailable"] == true
+            (second.info()["Swarm"]["ControlAvailable"] == true
                 && second.skep(&["node", "ls"]).code == 0)
                 .then_some(())
         });
@@ -277,7 +278,7 @@ fn a_node_becomes_a_manager_and_a_worker_again() {
             (first.skep(&["node", "demote", &id]).code == 0).then_some(())
         });
         second.wait("the node is a worker", || {
-            (second.api("/info")["Swarm"]["ControlAvailable"] != true).then_some(())
+            (second.info()["Swarm"]["ControlAvailable"] != true).then_some(())
         });
     }
     let ids = |tasks: &[serde_json::Value]| {

@@ -65,7 +65,7 @@ fn ambiguous_hostname_resolves_to_the_live_node() {
     // Both nodes have this machine's host name.
     let cluster = Cluster::swarm(&["worker"]);
     let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
-    let name = manager.api("/info")["Name"].as_str().unwrap().to_owned();
+    let name = manager.info()["Name"].as_str().unwrap().to_owned();
     let inspect = ["node", "inspect", "-f", "{{.ID}}", &name];
     let worker_id = cluster.id(1);
     let output = manager.fails(&inspect).err;

@@ -56,7 +56,7 @@ fn forced_recovery_keeps_containers_running() {
     cluster.nodes[1].start_daemon();
     let [first, second, _third] = &cluster.nodes[..] else { panic!("three nodes") };
     second.wait("the node is a worker", || {
-        (second.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
+        (second.info()["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(0, 1, "ready");
     let returned = cluster.id(1);
@@ -98,7 +98,7 @@ fn old_leader_follows_the_recovered_manager() {
     second.ok(&["init", "--force-new-cluster"]);
     cluster.set_link(0, "up");
     first.wait("the node is a worker", || {
-        (first.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
+        (first.info()["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(1, 0, "ready");
     second.wait_running("web", 2);
@@ -130,11 +130,11 @@ fn live_quorum_is_notified_of_a_forced_recovery() {
         (second.skep(&["ca", "--rotate", "--detach"]).code == 0).then_some(())
     });
     second.wait("another certificate", || (renewals() > before).then_some(()));
-    assert_eq!(second.api("/info")["Swarm"]["ControlAvailable"], true);
+    assert_eq!(second.info()["Swarm"]["ControlAvailable"], true);
 
     cluster.set_link(0, "up");
     second.wait("the node is a worker", || {
-        (second.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
+        (second.info()["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(0, 1, "ready");
     let exec_roots = [third.exec_root()];
@@ -142,7 +142,7 @@ fn live_quorum_is_notified_of_a_forced_recovery() {
         scan_live_tasks(&exec_roots).is_empty().then_some(())
     });
     third.wait("the removed node is no manager, also after a restart", || {
-        let is_worker = third.api("/info")["Swarm"]["ControlAvailable"] == false;
+        let is_worker = third.info()["Swarm"]["ControlAvailable"] == false;
         (is_worker && third.data_root().join("raft/retired").exists()).then_some(())
     });
     first.wait_running("web", 2);

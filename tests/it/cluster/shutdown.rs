@@ -15,13 +15,13 @@ use crate::node::{CommandOutput, Node, SKEP};
 
 /// After SIGTERM, waits until `/test/hold` is gone and one more second, then prints "bye" and exits.
 const SLOW_EXIT_SCRIPT: &str = "trap 'while [ -e /test/hold ]; do sleep 0.1; done; sleep 1; echo bye; exit 0' \
-                    TERM; while :; do sleep 0.1; done";
+                    TERM; sleep 1000 & wait";
 
 /// Time budget for replacing the tasks of a node that shuts down: less than the heartbeat timeout.
 const REPLACEMENT_BUDGET: Duration = Duration::from_secs(9);
 
 /// A script that ignores SIGTERM.
-const IGNORE_SIGTERM_SCRIPT: &str = "trap '' TERM; while :; do sleep 0.1; done";
+const IGNORE_SIGTERM_SCRIPT: &str = "trap '' TERM; sleep 1000 & wait";
 
 /// The logs of all containers that were ever on a node.
 fn logs(node: &Node) -> Vec<String> {

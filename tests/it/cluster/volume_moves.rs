@@ -8,7 +8,7 @@ use crate::node::{CommandOutput, Node};
 
 /// Appends to a log while it runs, and once more when it stops. It exits only once `hold` is gone.
 const WRITER: &str = "trap 'while [ -e /data/hold ]; do sleep 0.1; done; echo stop >>/data/log; exit' \
-    TERM; echo start >>/data/log; while :; do sleep 0.1; done";
+    TERM; echo start >>/data/log; sleep 1000 & wait";
 
 pub(super) fn try_run(node: &Node, line: &str) -> CommandOutput {
     node.skep(&line.split(' ').collect::<Vec<_>>())
