@@ -2,9 +2,9 @@
 # Runs a command in isolation from this machine's systemd, Docker, skep and network.
 #   usage: sudo tests/lib/isolate.sh COMMAND [ARGUMENT…]
 #
-# The command gets its own processes, cgroups, /run, /var/lib, HOME and TMPDIR, a copy of /etc, a
-# read-only /usr, and only a loopback interface. It can write to the clone. All the rest is removed
-# when the command ends or is interrupted. The file /run/skep-isolated marks the inside.
+# The command gets its own processes, cgroups, /run, /var/lib, HOME and TMPDIR, copies of /etc and
+# /dev, a read-only /usr, and only a loopback interface. It can write to the clone. All the rest is
+# removed when the command ends or is interrupted. The file /run/skep-isolated marks the inside.
 #
 # Fails if the command fails, or leaves a process, mount, network namespace, link, nftables table or
 # cgroup behind. This prevents accidents; it is no protection from a hostile command.
@@ -14,12 +14,25 @@ top=$(cd "$(dirname "$0")/../.." && pwd -P)
 . "$top/tests/lib/cgroups.sh"
 PATH=$PATH:/usr/sbin:/sbin
 
+# usage: copy_devices DIRECTORY
+copy_devices() {
+  mount -t tmpfs -o mode=755 tmpfs "$1"
+  cp -ax /dev/. "$1"
+  mkdir -p "$1/shm"
+  mount -t tmpfs tmpfs "$1/shm"
+  mount --bind /dev/pts "$1/pts"
+  # The kernel creates the node of a new loop device only in the machine's /dev.
+  local n
+  for n in {0..31}; do [ -e "$1/loop$n" ] || mknod -m 600 "$1/loop$n" b 7 "$n"; done
+}
+
 # Builds the replacements of the machine's directories below $1.
 build_directories() {
   local new=$1
   mount -t tmpfs -o mode=755 tmpfs "$new"
-  mkdir -p "$new"/{clone,etc/systemd/system,run,sys,usr,var/lib}
+  mkdir -p "$new"/{clone,dev,etc/systemd/system,run,sys,usr,var/lib}
   mount --rbind "$top" "$new/clone"
+  copy_devices "$new/dev"
   # An overlay would be quicker, but tests add their own, and the kernel stacks only two.
   tar -C /etc --exclude=./{docker,resolv.conf,runlevels,skel,skep,systemd/system} -c . | tar -C "$new/etc" -x
   echo 'nameserver 198.51.100.53' >"$new/etc/resolv.conf"
@@ -40,7 +53,7 @@ replace_directories() {
   build_directories "$new"
   # skep and runc would find covered hierarchies in the mount table.
   umount --no-mtab --lazy /sys
-  for name in etc run sys usr var/lib; do mount --no-mtab --rbind "$new/$name" "/$name"; done
+  for name in dev etc run sys usr var/lib; do mount --no-mtab --rbind "$new/$name" "/$name"; done
   # The clone may be below one of those.
   mkdir -p "$top"
   mount --rbind "$new/clone" "$top"

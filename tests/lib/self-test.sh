@@ -42,6 +42,13 @@ test_the_host_is_hidden() {
     for path in $paths; do test -f $path; done' || die "the host is not hidden"
 }
 
+# An installed skep would report a new device to its managers.
+test_devices_stay_inside() {
+  tests/lib/isolate.sh sh -ec '
+    tests/lib/isolate.sh sh -ec "mknod /dev/inner c 1 3; touch /dev/shm/inner; echo >/dev/inner"
+    if rm /dev/inner 2>/dev/null || rm /dev/shm/inner 2>/dev/null; then exit 1; fi' || die "/dev is shared"
+}
+
 test_the_exit_status_is_kept() {
   local status=0
   tests/lib/isolate.sh sh -c 'exit 7' || status=$?
