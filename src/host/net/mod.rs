@@ -150,6 +150,8 @@ struct TableState {
     /// This daemon created the table and has not removed it. If it is missing, another program
     /// removed it.
     installed: bool,
+    /// The handle of the table when this daemon last wrote all of it.
+    handle: Option<u64>,
     failed_legacy_change: Option<firewall::FailedChange>,
     /// A firewall may block traffic between tasks.
     is_blocked: bool,
@@ -357,17 +359,14 @@ impl Net {
         tasks.and(routes).and(removed).and(firewall).and(local_delivery).and(restored)
     }
 
-    /// Restores the table if another program flushed it. Returns true if it was missing.
+    /// Restores the table if another program has removed it, or replaced it with a saved copy, which
+    /// lacks the newer tasks. Returns true if it did.
     pub fn repair_table(&self) -> Result<bool> {
         let mut table = self.table.lock();
         if !table.installed {
             return Ok(false);
         }
-        let listing = self
-            .nft
-            .list(&["chain", "inet", &self.names.table, "forward"])
-            .map_err(NetError::Nft)?;
-        if listing.contains("chain forward") {
+        if table.handle.is_some() && table.handle == self.table_handle()? {
             return Ok(false);
         }
         let mut socket = Socket::open().map_err(NetError::Host)?;

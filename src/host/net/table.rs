@@ -11,7 +11,7 @@ use super::ruleset::{NetState, render, render_add, render_remove, render_teardow
 use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
 use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
-use crate::host::netlink::{Link, Route, RouteKind, Socket};
+use crate::host::netlink::{Link, Route, RouteKind, Socket, nft_tables};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::network::{Connectivity, Subnet};
@@ -58,7 +58,9 @@ impl Net {
         let watch = move || loop {
             let repaired = events.wait(&net.names.table).and_then(|()| net.repair_table());
             match repaired {
-                Ok(true) => log::warn!("another program has removed the nft table; restored it"),
+                Ok(true) => {
+                    log::warn!("another program removed or replaced the nft table; restored it")
+                }
                 Ok(false) => {
                     new_warnings(&mut reported, net.warnings())
                         .iter()
@@ -142,6 +144,7 @@ impl Net {
         reconcile_subnet_rules(socket)?;
         let text = render(&self.names, &state) + &self.transit_rules();
         table.installed = true;
+        table.handle = None;
         table.applied_direct = None;
         if let Err(error) = self.nft.apply("create the table", &text) {
             // The table of another release may define a set or a chain differently.
@@ -149,8 +152,15 @@ impl Net {
             let text = render_teardown(&self.names) + &text;
             self.nft.apply("create the table", &text).map_err(NetError::Nft)?;
         }
+        table.handle = self.table_handle()?;
         self.reconcile_firewalls(table).iter().for_each(|warning| log::warn!("{warning}"));
         Ok(())
+    }
+
+    /// The handle of the table in the kernel, if it exists.
+    pub(super) fn table_handle(&self) -> Result<Option<u64>> {
+        let tables = nft_tables().map_err(NetError::Host)?;
+        Ok(tables.iter().find(|table| table.name == self.names.table).map(|table| table.handle))
     }
 
     /// Lists this daemon's interfaces, identified by name and alias.

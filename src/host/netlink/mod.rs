@@ -28,7 +28,7 @@ pub(crate) use floating_ip::is_floating_label;
 pub use link::Link;
 pub(crate) use link::{Mac, VethPair};
 use message::{HEADER_LEN, Request, Response, attributes, messages};
-pub(crate) use nftables::{NftEvents, nft_table_names};
+pub(crate) use nftables::{NftEvents, nft_tables};
 pub(crate) use route::{Route, RouteKind};
 
 /// Receive timeout. The kernel normally responds immediately.

@@ -34,16 +34,30 @@ const HEADERS_LEN: usize = 16 + ALL_FAMILIES.len();
 /// `NFTA_TABLE_NAME`, `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 const NAME_ATTR: u16 = 1;
 
-/// The names of the tables of every address family in the calling thread's namespace.
-pub(crate) fn nft_table_names() -> Result<Vec<String>> {
+/// `NFTA_TABLE_HANDLE`.
+const HANDLE_ATTR: u16 = 4;
+
+#[derive(Debug)]
+pub(crate) struct NftTable {
+    pub(crate) name: String,
+    /// A table that is deleted and created again gets a new handle.
+    pub(crate) handle: u64,
+}
+
+/// The tables of every address family in the calling thread's namespace.
+pub(crate) fn nft_tables() -> Result<Vec<NftTable>> {
     let request = Request::new(GET_TABLE, &ALL_FAMILIES);
     let tables = Socket::open_netfilter()?.dump("list the nft tables", request)?;
-    let name = |table: &Response| {
-        let fields = table.body.get(ALL_FAMILIES.len()..)?;
-        let (_, name) = attributes(fields).find(|(kind, _)| *kind == NAME_ATTR)?;
-        Some(String::from_utf8_lossy(name.strip_suffix(b"\0")?).into_owned())
-    };
-    Ok(tables.iter().filter_map(name).collect())
+    Ok(tables.iter().filter_map(parse_table).collect())
+}
+
+fn parse_table(response: &Response) -> Option<NftTable> {
+    let fields = response.body.get(ALL_FAMILIES.len()..)?;
+    let field = |wanted| Some(attributes(fields).find(|(kind, _)| *kind == wanted)?.1);
+    Some(NftTable {
+        name: String::from_utf8_lossy(field(NAME_ATTR)?.strip_suffix(b"\0")?).into_owned(),
+        handle: u64::from_be_bytes(*field(HANDLE_ATTR)?.first_chunk()?),
+    })
 }
 
 /// A subscription to nftables changes in the namespace of the thread that opened it.

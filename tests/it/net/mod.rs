@@ -389,6 +389,23 @@ fn flushed_table_is_restored() {
 }
 
 #[test]
+fn a_saved_ruleset_does_not_cut_off_newer_tasks() {
+    in_new_netns(|root| {
+        let net = Arc::new(root.open());
+        serve(&start_task(&net, 2, &[1]).netns, 80);
+        let saved = sh("nft list ruleset");
+        let newer = start_task(&net, 3, &[1]);
+        net.watch_table().unwrap();
+        sh(&format!("nft -f - <<'END'\nflush ruleset\n{saved}END"));
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while in_netns(&newer.netns, || dial(address(1, 2), 80)).is_none() {
+            assert!(Instant::now() < deadline, "the table was not restored");
+        }
+        assert!(!net.repair_table().unwrap());
+    });
+}
+
+#[test]
 fn conflicting_routes_and_interfaces_are_reported() {
     in_new_netns(|root| {
         sh(

@@ -27,7 +27,7 @@ use self::chains::{Hook, Syntax, Table, accept_rules};
 use self::legacy::Iptables;
 use super::{Names, Net, NetError, Result, TableState};
 use crate::base::error_chain;
-use crate::host::netlink::{NftEvents, nft_table_names};
+use crate::host::netlink::{NftEvents, nft_tables};
 use crate::host::os::poll;
 
 /// An iptables-legacy change that failed. The daemon does not repeat it, because each attempt
@@ -125,7 +125,7 @@ impl Net {
 
     fn foreign_tables(&self) -> Result<Vec<Table>> {
         // Most nodes have no firewall, and starting nft is slow on a small board.
-        if nft_table_names().is_ok_and(|names| names.iter().all(|it| Names::is_table(it))) {
+        if nft_tables().is_ok_and(|tables| tables.iter().all(|it| Names::is_table(&it.name))) {
             return Ok(Vec::new());
         }
         let mut tables = nftables::parse(&self.nft.ruleset().map_err(NetError::Nft)?);
