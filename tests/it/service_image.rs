@@ -124,6 +124,7 @@ fn a_registry_error_never_moves_a_service_to_an_older_image() {
             assert_eq!(output.code, code, "{output:?}");
             assert!(output.err.contains("Connection refused"), "{output:?}");
             assert!(output.err.contains(outcome), "{output:?}");
+            assert!(!output.err.contains("--no-resolve-image"), "a downgrade: {output:?}");
             let after = template("web");
             assert_eq!(after["ContainerSpec"]["Image"], before["ContainerSpec"]["Image"]);
             assert_eq!(after["Placement"], before["Placement"]);
@@ -135,6 +136,13 @@ fn a_registry_error_never_moves_a_service_to_an_older_image() {
     assert!(output.err.contains("which this node pulled earlier"), "{output:?}");
     let image = template("new")["ContainerSpec"]["Image"].clone();
     assert!(image.as_str().unwrap().starts_with(&format!("{STABLE}@sha256:")), "{image}");
+    let refusal = |image| node.fails(&["service", "update", "-d", "--image", image, "web"]).err;
+    let typo = refusal("127.0.0.1:5000/web:stabel");
+    assert!(typo.trim_end().ends_with("fix the cause above and try again."), "{typo}");
+    let older = refusal(STABLE);
+    let (_, copy) = older.trim_end().rsplit_once("To use it anyway, name it: ").unwrap();
+    node.ok(&["service", "update", "-q", "--update-monitor=1ms", "--image", copy, "web"]);
+    assert_eq!(node.wait_running("web", 1)[0]["Spec"]["ContainerSpec"]["Image"], image);
     docker.ok(&["service", "update", "-d", "--no-resolve-image", "--image", LATEST, "web"]);
     assert_eq!(template("web")["ContainerSpec"]["Image"], LATEST);
 }

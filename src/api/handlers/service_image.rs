@@ -143,17 +143,28 @@ fn apply_fallback(
     let current = service.map_or("", |service| service.spec.task.container.image.as_str());
     let local = store.resolve_for_task(&requested.canonical());
     let running = store.resolve_for_task(current);
-    let remedy = "To use each node's own copy of the tag instead, pass --no-resolve-image, or \
-                  set 'pull_policy: never' in a Compose file.";
     match choose_fallback(requested, current, local.as_ref(), running.as_ref()) {
         Fallback::KeepCurrent => {
             service.into_iter().for_each(|service| keep_image(template, service));
-            Ok(Some(format!("The service keeps its current image {current}. {remedy}")))
+            Ok(Some(format!(
+                "The service keeps its current image {current}. Try again when the registry can \
+                 resolve the tag."
+            )))
         }
-        Fallback::Refuse => Err(format!(
-            "the service was not updated: the registry did not resolve {requested}, and a node's \
-             copy may be older than the current image {current}. {remedy}"
-        )),
+        Fallback::Refuse => {
+            let copy = store.local_distribution(requested).map(|pulled| {
+                let image = requested.clone().with_digest(pulled.digest);
+                format!(
+                    " This node's copy may be older than the current image {current}. To use it \
+                     anyway, name it: {image}"
+                )
+            });
+            Err(format!(
+                "the service was not updated: the registry did not resolve {requested}. Correct \
+                 the tag, or fix the cause above and try again.{}",
+                copy.unwrap_or_default()
+            ))
+        }
         Fallback::PinLocal => Ok(store.local_distribution(requested).map(|pulled| {
             let image = requested.clone().with_digest(pulled.digest).to_string();
             pin(template, image.clone(), platforms(pulled));

@@ -60,7 +60,7 @@ pub fn choose<'a>(
         (true, true) if digest != Some(chosen.image.digest) => {
             return Choice::Keep(format!(
                 "The nodes have a separate {requested} for each architecture. To let each use its \
-                 own, pass --no-resolve-image, or set 'pull_policy: never' in a Compose file."
+                 own, run: skep service update --no-resolve-image --image {requested} SERVICE"
             ));
         }
         _ => {}
