@@ -17,7 +17,7 @@ benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh servi
   schedule swarm scale floating_ip update probe transfer standby pull stack_config)
 stage_results=target/long/stages.txt
 
-# Runs SEEDS seeds of each of the twelve scenarios, from SEED_START. The default takes 50 CPU minutes.
+# Runs SEEDS seeds of each scenario, from SEED_START. The default takes 50 CPU minutes.
 stage_sim() { SEEDS=${SEEDS:-1000} cargo test --profile sim --quiet --test sim; }
 
 # Runs `cargo test`, after installing the programs that the tests run.

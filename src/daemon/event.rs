@@ -5,6 +5,7 @@ use super::requests::Request;
 use super::rpc::RpcEvent;
 use super::storage::log_thread::LogEvent;
 use crate::logic::node;
+use crate::model::load::NodeLoad;
 
 /// An input to the event loop from the rest of the process.
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub(crate) enum Event {
     Move(Box<node::io::Input>),
     /// The gossip state changed.
     Gossip,
+    /// A sample of this node's load.
+    Load(NodeLoad),
     /// The daemon received a stop signal.
     Stop,
 }
@@ -31,6 +34,12 @@ impl From<ExecutorEvent> for Event {
 impl From<LogEvent> for Event {
     fn from(event: LogEvent) -> Self {
         Self::Log(event)
+    }
+}
+
+impl From<NodeLoad> for Event {
+    fn from(load: NodeLoad) -> Self {
+        Self::Load(load)
     }
 }
 

@@ -69,6 +69,10 @@ const TESTS: &[Test] = &[
         let (run, required) = (swarm::run_with_accidents, swarm::accidents::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_accidents", SWARM_SEEDS, run, required)
     }),
+    ("swarm_outages", || {
+        let (run, required) = (swarm::outages::run, swarm::outages::REQUIRED_EVENTS);
+        runner::run_seeds_with_events("swarm_outages", SWARM_SEEDS, run, required)
+    }),
     ("swarm_files", || runner::run_seeds("swarm_files", SWARM_SEEDS, swarm::run_with_files)),
     ("swarm_rotations", || {
         runner::run_seeds("swarm_rotations", SWARM_SEEDS, swarm::run_with_rotations)

@@ -4,11 +4,19 @@
 //! the node's backoff if that is longer. A node has a backoff once it has returned from a short
 //! outage without restarting: its containers kept running, so replacing them was unnecessary.
 //!
+//! A node is *late* if it has been missing since a cold start of the cluster, or since the leader's
+//! own link failed. Its silence then says little about it, so its tasks wait for up to
+//! [`RETURN_TIMEOUT`].
+//!
 //! Only the leader keeps this state, in memory. A new leader treats every failure as the first.
 
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
+
+/// How long a missing node keeps its claim to its tasks. It covers the reboot of a router, and the
+/// difference between the boot times of boards.
+pub const RETURN_TIMEOUT: Span = Span::from_secs(120);
 
 /// The backoff after a node's first short outage.
 pub(crate) const BACKOFF_MIN: Span = Span::from_secs(10);
@@ -26,6 +34,8 @@ pub(crate) struct Failover {
     delay: Span,
     outages: BTreeMap<NodeId, Outage>,
     backoffs: BTreeMap<NodeId, Backoff>,
+    /// Until when each late node is awaited.
+    late: BTreeMap<NodeId, Time>,
 }
 
 /// Lasts from the time a node is first down until it is ready again.
@@ -58,6 +68,11 @@ impl Failover {
         self.outages.entry(node).or_insert(new).down = true;
     }
 
+    /// Evicts a late node no earlier than `until`, unless it has been ready in between.
+    pub(crate) fn wait_for(&mut self, node: NodeId, until: Time) {
+        self.late.insert(node, until);
+    }
+
     /// Records that a node announced its shutdown. Its containers stop, so no delay applies.
     pub(crate) fn shut_down(&mut self, now: Time, node: NodeId) {
         self.outages.insert(node, Outage { since: now, down: true, evicted: true, stopped: true });
@@ -79,9 +94,10 @@ impl Failover {
 
     /// Records that a node is ready, which ends its outage.
     pub(crate) fn ready(&mut self, now: Time, node: NodeId) {
+        let was_late = self.late.remove(&node).is_some();
         let Some(outage) = self.outages.remove(&node) else { return };
         let length = now.since(outage.since);
-        if outage.stopped || length > BACKOFF_MAX {
+        if outage.stopped || was_late || length > BACKOFF_MAX {
             return;
         }
         let needed = (length + length).clamp(BACKOFF_MIN, BACKOFF_MAX);
@@ -93,6 +109,7 @@ impl Failover {
     pub(crate) fn retain(&mut self, exists: impl Fn(NodeId) -> bool) {
         self.outages.retain(|node, _| exists(*node));
         self.backoffs.retain(|node, _| exists(*node));
+        self.late.retain(|node, _| exists(*node));
     }
 
     /// Whether a node is down, even if its tasks are not replaced yet.
@@ -111,7 +128,8 @@ impl Failover {
     #[must_use]
     pub(crate) fn eviction_time(&self, node: NodeId) -> Option<Time> {
         let outage = self.outages.get(&node).filter(|outage| outage.down && !outage.evicted)?;
-        Some(outage.since + self.delay.max(self.backoff(node, outage.since)))
+        let due = outage.since + self.delay.max(self.backoff(node, outage.since));
+        Some(self.late.get(&node).map_or(due, |until| due.max(*until)))
     }
 
     /// When to call [`Failover::evict_due`].
@@ -200,6 +218,14 @@ mod tests {
         failover.shut_down(at(30), NODE);
         failover.down(at(30), NODE);
         assert!(failover.is_evicted(NODE), "a shutdown skips both delay and backoff");
+    }
+
+    #[test]
+    fn a_late_node_is_awaited_once_and_gets_no_backoff() {
+        let mut failover = Failover::default();
+        failover.wait_for(NODE, at(120));
+        assert_eq!(outage(&mut failover, 1, 90), 119);
+        assert_eq!(outage(&mut failover, 100, 2), 0);
     }
 
     #[test]

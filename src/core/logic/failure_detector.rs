@@ -6,10 +6,14 @@
 //!
 //! The kernel of an outbound-only worker cannot be probed, so it is assumed to respond. Such a
 //! worker survives a restart of its daemon or a new NAT mapping, but its loss takes longer to detect.
+//!
+//! If all nodes go quiet at once, the leader suspects its own link, and they count as late
+//! ([`super::failover`]). While that link has no carrier, none of them is Down.
 
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
+use crate::logic::failover::RETURN_TIMEOUT;
 use crate::model::dispatcher::HEARTBEAT_MIN;
 use crate::model::node::NodeState;
 use crate::model::protocol::peer::CloseReason;
@@ -142,6 +146,8 @@ pub struct FailureDetector {
     last_evaluated: Option<Time>,
     /// Since when the leader has appeared to be isolated from all nodes.
     isolated_since: Option<Time>,
+    /// The leader's network interface has no carrier.
+    is_link_down: bool,
 }
 
 #[derive(Debug)]
@@ -150,6 +156,8 @@ struct TrackedNode {
     has_session: bool,
     is_outbound_only: bool,
     reported: Option<NodeState>,
+    /// Set while the node is late.
+    awaited_until: Option<Time>,
 }
 
 impl FailureDetector {
@@ -160,6 +168,7 @@ impl FailureDetector {
             has_session: false,
             is_outbound_only: false,
             reported: None,
+            awaited_until: None,
         };
         self.nodes.entry(node).or_insert_with(new);
     }
@@ -169,6 +178,24 @@ impl FailureDetector {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.is_outbound_only = is_outbound_only;
         }
+    }
+
+    /// Treats a tracked node as late until its next session message.
+    pub fn set_late(&mut self, node: NodeId, until: Time) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            tracked.awaited_until = Some(until);
+        }
+    }
+
+    /// Until when a late node is awaited.
+    #[must_use]
+    pub fn awaited_until(&self, node: NodeId) -> Option<Time> {
+        self.nodes.get(&node)?.awaited_until
+    }
+
+    /// Records the state of the leader's link. It is read only while all nodes are quiet.
+    pub fn check_link(&mut self, now: Time, has_link: impl FnOnce() -> bool) {
+        self.is_link_down = self.quiet_since(now).is_some() && !has_link();
     }
 
     /// Stops tracking a removed node.
@@ -182,6 +209,7 @@ impl FailureDetector {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.liveness.record_message(now);
             (tracked.has_session, tracked.reported) = (true, Some(NodeState::Ready));
+            tracked.awaited_until = None;
         }
     }
 
@@ -189,6 +217,7 @@ impl FailureDetector {
     pub fn record_message(&mut self, at: Time, node: NodeId) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.liveness.record_message(at);
+            tracked.awaited_until = None;
         }
     }
 
@@ -213,13 +242,35 @@ impl FailureDetector {
         }
     }
 
-    /// Detects local isolation. If several nodes are not Down and all have gone quiet, the local
-    /// link is the likely cause; returns the time of the last contact. With several managers an
-    /// isolated leader soon steps down, but a sole manager would move all tasks to itself.
+    /// The time of the last contact, if all nodes that are not Down have gone quiet.
+    fn quiet_since(&self, now: Time) -> Option<Time> {
+        let last = self.not_down().map(|it| it.liveness.last_contact()).max()?;
+        (now.since(last) > PROBE_AFTER).then_some(last)
+    }
+
+    fn not_down(&self) -> impl Iterator<Item = &TrackedNode> {
+        self.nodes.values().filter(|it| it.reported != Some(NodeState::Down))
+    }
+
+    /// Detects local isolation, and returns the time of the last contact. If several nodes have
+    /// gone quiet, the local link is the likely cause. With several managers an isolated leader soon
+    /// steps down, but a sole manager would move all tasks to itself.
     fn detect_isolation(&self, now: Time) -> Option<Time> {
-        let not_down = || self.nodes.values().filter(|it| it.reported != Some(NodeState::Down));
-        let last = not_down().map(|it| it.liveness.last_contact()).max()?;
-        (not_down().count() > 1 && now.since(last) > PROBE_AFTER).then_some(last)
+        self.quiet_since(now).filter(|_| self.is_link_down || self.not_down().count() > 1)
+    }
+
+    /// Marks the nodes as late while the leader is isolated. Without a carrier, their timeouts
+    /// also stand still.
+    fn excuse_silence(&mut self, now: Time) {
+        let timed_out = Time(now.0.saturating_sub(SESSION_TIMEOUT.0 + 1));
+        for tracked in self.nodes.values_mut().filter(|it| it.reported != Some(NodeState::Down)) {
+            tracked.awaited_until = Some(now + RETURN_TIMEOUT);
+            if self.is_link_down {
+                let Liveness { last_message, last_probe_response, .. } = &mut tracked.liveness;
+                *last_message = timed_out.max(*last_message);
+                *last_probe_response = timed_out.max(*last_probe_response);
+            }
+        }
     }
 
     fn node_state(tracked: &TrackedNode, now: Time, isolated: bool) -> NodeState {
@@ -251,6 +302,9 @@ impl FailureDetector {
             not_down.for_each(|tracked| tracked.liveness.discount_gap(now, now.since(since)));
         }
         self.isolated_since = isolated;
+        if isolated.is_some_and(|since| now.since(since) > SESSION_TIMEOUT) {
+            self.excuse_silence(now);
+        }
         let mut changed = Vec::new();
         for (node, tracked) in &mut self.nodes {
             let state = Self::node_state(tracked, now, isolated.is_some());
@@ -501,6 +555,8 @@ mod tests {
         detector.record_message(at(8_900), nodes[1]);
         // The third was unplugged meanwhile.
         assert_eq!(run_between(&mut detector, 8_900, 9_500), [(nodes[2], NodeState::Down)]);
+        assert!(detector.awaited_until(nodes[2]) > Some(at(7_000) + RETURN_TIMEOUT));
+        assert_eq!(detector.awaited_until(nodes[0]), None, "it is back");
         // The wait is bounded.
         let rest = run_between(&mut detector, 9_500, 30_000);
         let down = rest.iter().filter(|(_, state)| *state == NodeState::Down);
@@ -510,6 +566,27 @@ mod tests {
             0,
             "a probe cannot change any state"
         );
+    }
+
+    #[test]
+    fn no_node_is_down_while_the_link_has_no_carrier() {
+        for count in [1, 2] {
+            let nodes: Vec<NodeId> = (1..=count).map(NodeId::new).collect();
+            let all = |state| nodes.iter().map(|node| (*node, state)).collect::<Vec<_>>();
+            let mut detector = FailureDetector::default();
+            nodes.iter().for_each(|node| detector.session_opened(at(0), *node));
+            detector.check_link(at(0), || panic!("the nodes respond"));
+            assert_eq!(run_between(&mut detector, 0, 700), []);
+            detector.check_link(at(700), || false);
+            assert_eq!(run_between(&mut detector, 700, 300_000), all(NodeState::Unknown));
+            nodes.iter().for_each(|node| detector.session_closed(*node, CloseReason::Silent));
+            detector.check_link(at(300_000), || true);
+            let mut probe_times = (300_000..311_000).step_by(400).map(at);
+            assert!(probe_times.by_ref().take(3).all(|now| detector.evaluate(now).is_empty()));
+            let changes: Vec<_> = probe_times.flat_map(|now| detector.evaluate(now)).collect();
+            assert_eq!(changes, all(NodeState::Down));
+            assert!(detector.awaited_until(nodes[0]) > Some(at(299_000) + RETURN_TIMEOUT));
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Finds other nodes through gossip: their liveness, and hints about manager addresses and the
-//! current leader.
+//! current leader. Gossip also carries each node's load to the scheduler.
 //!
 //! Gossip runs when there are other nodes and a key. Managers read the keys from the store; workers
 //! receive them at join and in their sessions. The keys are persisted so that a restarted node can
@@ -16,7 +16,7 @@ mod address;
 mod beacons;
 mod hostnames;
 mod keys;
-mod memory;
+mod load;
 mod peers;
 
 use std::net::{IpAddr, SocketAddr};
@@ -28,17 +28,22 @@ use self::beacons::BeaconSchedule;
 pub(crate) use self::beacons::LeaderContact;
 use self::hostnames::HostnameLookups;
 use self::keys::{Keyring, key_id};
+use self::load::Loads;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::host::Host;
 use crate::daemon::rpc::{Hints, Rpc};
+use crate::daemon::sink::Sink;
 use crate::daemon::storage::identity::Identity;
 use crate::daemon::storage::node_files::{self, StoredGossip};
 use crate::host::gossip::{AdmittedNodes, Config, Gossip, Keys, Member, PORT};
+use crate::host::net::address::{all_addresses, has_carrier};
 use crate::logic::store::Store;
+use crate::logic::worker::Worker;
 use crate::model::address::host_of;
+use crate::model::load::NodeLoad;
 use crate::model::protocol::peer::ManagerAddress;
 
 /// Delay before retrying a failed start.
@@ -55,8 +60,11 @@ const LEADER_ENTRY: &str = "leader";
 /// Gossip entry: the id of the newest key that the node can decrypt with.
 const KEY_ID_ENTRY: &str = "key";
 
-/// Gossip entry: memory in use, in tenths of the total.
+/// Gossip entry: memory in use, in tenths of the total. Only leaders up to release 0.7.0 read it.
 const MEMORY_ENTRY: &str = "memory";
+
+/// Gossip entry: the node's [`NodeLoad`].
+const LOAD_ENTRY: &str = "load";
 
 /// What this node knows about the others, apart from gossip.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +84,8 @@ pub(crate) struct Discovery {
     stopping: Option<Gossip>,
     /// This node's RPC address.
     address: Option<SocketAddr>,
+    /// The interface that last had that address. A DHCP client removes it when the carrier is lost.
+    interface: Option<String>,
     /// The gossip address advertised to peers.
     advertised: Option<SocketAddr>,
     /// The Raft term, while this node is the leader.
@@ -88,14 +98,12 @@ pub(crate) struct Discovery {
     lookups: HostnameLookups,
     beacons: BeaconSchedule,
     retry_at: Option<Time>,
-    next_memory_sample: Option<Time>,
-    /// The memory usage that this node last published.
-    memory_tenths: Option<u8>,
+    loads: Loads,
 }
 
 impl Discovery {
     /// Loads the persisted keys and peers. Gossip starts in [`Self::reconcile`].
-    pub(crate) fn load(host: Arc<Host>, node: NodeId) -> Self {
+    pub(crate) fn load(host: Arc<Host>, node: NodeId, sink: Sink<NodeLoad>) -> Self {
         let StoredGossip { keys, peers } =
             node_files::read_gossip(&host.data).unwrap_or_else(|err| {
                 log_chain!(warn, err, "cannot read the gossip keys");
@@ -107,6 +115,7 @@ impl Discovery {
             gossip: None,
             stopping: None,
             address: None,
+            interface: None,
             advertised: None,
             leader_term: None,
             keyring: Keyring::new(keys),
@@ -115,15 +124,14 @@ impl Discovery {
             lookups: HostnameLookups::default(),
             beacons: BeaconSchedule::default(),
             retry_at: None,
-            next_memory_sample: None,
-            memory_tenths: None,
+            loads: Loads::new(sink),
         }
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
         let (key, lookup) = (self.keyring.deadline(), self.lookups.deadline());
         let beacon = self.beacons.deadline();
-        [self.retry_at, key, lookup, beacon, self.next_memory_sample].into_iter().flatten().min()
+        [self.retry_at, key, lookup, beacon, self.loads.deadline()].into_iter().flatten().min()
     }
 
     /// A channel of coalesced change notifications. Call [`Self::apply_changes`] for each.
@@ -193,7 +201,7 @@ impl Discovery {
         if let Some(gossip) = self.gossip.take() {
             self.stopping = Some(gossip);
             self.beacons = BeaconSchedule::default();
-            (self.next_memory_sample, self.memory_tenths) = (None, None);
+            self.loads.schedule(None);
         }
         self.stopping.take_if(|gossip| gossip.poll_stop());
         if self.stopping.is_some() {
@@ -221,18 +229,34 @@ impl Discovery {
         }
     }
 
-    /// Publishes this node's memory usage when a sample is due, and then returns that of every live
-    /// node, in tenths.
-    pub(crate) fn sample_memory(&mut self, now: Time) -> Option<BTreeMap<NodeId, u8>> {
-        self.next_memory_sample.filter(|at| *at <= now)?;
-        self.next_memory_sample = Some(now + memory::SAMPLE_INTERVAL);
-        let tenths = memory::sample();
-        if std::mem::replace(&mut self.memory_tenths, tenths) != tenths {
-            self.publish(MEMORY_ENTRY, tenths);
-        }
-        let mut all = self.values(MEMORY_ENTRY);
-        all.extend(tenths.map(|tenths| (self.node, tenths)));
-        Some(all)
+    /// False if the interface that has, or last had, this node's address has no carrier.
+    pub(crate) fn has_link(&self) -> bool {
+        self.interface.as_deref().is_none_or(has_carrier)
+    }
+
+    /// Starts a sample of this node's load if one is due. Its result is for [`Self::publish_load`].
+    pub(crate) fn sample_load(&mut self, now: Time, worker: &Worker) {
+        self.loads.sample(now, &self.host, worker);
+    }
+
+    /// Brings the next sample forward, because a task starts, stops or has failed to.
+    pub(crate) fn on_task_action(&mut self, now: Time) {
+        self.loads.on_task_action(now);
+    }
+
+    pub(crate) fn publish_load(&mut self, load: NodeLoad) {
+        self.loads.on_sampled();
+        self.publish(MEMORY_ENTRY, Some(load.used_tenths()));
+        self.publish(LOAD_ENTRY, Some(&load));
+        self.loads.nodes.insert(self.node, load);
+    }
+
+    /// Updates and returns the last known load of each node in the store.
+    pub(crate) fn refresh_loads(&mut self, store: &Store) -> &BTreeMap<NodeId, NodeLoad> {
+        let gossiped = self.members(|member| member.values.get(LOAD_ENTRY)?.parse().ok());
+        self.loads.nodes.extend(gossiped);
+        self.loads.nodes.retain(|node, _| store.node(*node).is_some());
+        &self.loads.nodes
     }
 
     /// Updates the admitted nodes and the addresses to contact. Managers know all nodes; workers
@@ -287,6 +311,9 @@ impl Discovery {
             address::detect(identity, &self.host.state_writer, stored, self.peer_ips(known));
         let Some(LocalAddress { address, configured }) = detected else { return };
         let previous = self.address.replace(address);
+        let owner = all_addresses().into_iter().find(|(_, ip)| *ip == address.ip());
+        let last = self.interface.take().filter(|_| previous == Some(address));
+        self.interface = owner.map(|(interface, _)| interface).or(last);
         if previous == Some(address) {
             return;
         }
@@ -319,7 +346,7 @@ impl Discovery {
                 (self.gossip, self.retry_at) = (Some(gossip), None);
                 self.lookups = HostnameLookups::starting_at(now);
                 self.beacons = BeaconSchedule::starting_at(now);
-                self.next_memory_sample = Some(now);
+                self.loads.schedule(Some(now));
                 self.publish(ADDRESS_ENTRY, self.address);
                 self.publish(KEY_ID_ENTRY, self.keyring.newest_id());
                 self.publish(LEADER_ENTRY, self.leader_term);

@@ -33,6 +33,10 @@ impl Environment for HostEnvironment<'_> {
         self.discovery.last_seen()
     }
 
+    fn has_link(&self) -> bool {
+        self.discovery.has_link()
+    }
+
     fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<NodeId> {
         self.discovery.nodes_with_key(key)
     }

@@ -127,7 +127,7 @@ impl EventLoop {
             callers: Callers::new(user_seed),
             sessions: LeaderSessions::default(),
             connection: WorkerConnection::default(),
-            discovery: Discovery::load(Arc::clone(&host), node),
+            discovery: Discovery::load(Arc::clone(&host), node, Sink::new(&shared.events)),
             ca: ClusterCa::new(identity.cluster, bootstrap_ca),
             moves: MoveExecutor::new(
                 Arc::clone(&host),
@@ -218,7 +218,14 @@ impl EventLoop {
             }
             Event::Rpc(event) => self.handle_rpc(event),
             Event::Move(input) => self.step(*input),
-            Event::Gossip => self.discovery.apply_changes(known_nodes(&self.node), &self.rpc),
+            Event::Gossip => {
+                self.discovery.apply_changes(known_nodes(&self.node), &self.rpc);
+                self.refresh_loads();
+            }
+            Event::Load(load) => {
+                self.discovery.publish_load(load);
+                self.refresh_loads();
+            }
             Event::Stop => match &mut self.stopping {
                 None => self.start_shutdown(ShutdownReason::DaemonStop, Exit::Stop),
                 // Let containers use their grace period.
@@ -236,10 +243,7 @@ impl EventLoop {
         self.handle_pings();
         self.step(Input::Tick);
         self.executor.run_timers(now, self.node.worker());
-        let usage = self.discovery.sample_memory(now).filter(|_| self.node.is_leader());
-        for (node, tenths) in usage.unwrap_or_default() {
-            self.step(Input::Manager(manager::io::Input::Load { node, tenths }));
-        }
+        self.discovery.sample_load(now, self.node.worker());
         while self.call(Node::advance) || !self.feedback.is_empty() {
             self.step_feedback();
         }
@@ -281,6 +285,15 @@ impl EventLoop {
         let result = method(node, host.clock.now(), &env, &mut outputs);
         self.perform_all(outputs);
         result
+    }
+
+    /// Passes the nodes' loads to the manager, if it is the leader.
+    fn refresh_loads(&mut self) {
+        let Some(manager) = self.node.manager() else { return };
+        let loads = self.discovery.refresh_loads(manager.store());
+        if self.node.is_leader() {
+            self.feedback.push_back(Input::Manager(manager::io::Input::Loads(loads.clone())));
+        }
     }
 
     fn refresh_interfaces(&mut self) {

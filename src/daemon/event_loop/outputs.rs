@@ -24,10 +24,7 @@ impl EventLoop {
         let manager = self.node.manager();
         match output {
             Output::Manager(output) => return self.perform_for_manager(output),
-            Output::Worker(queue::Output::Worker(worker::io::Output::Report(report))) => {
-                return self.connection.send_report(&report).map(Input::Session);
-            }
-            Output::Worker(output) => return self.executor.perform(output).map(Input::Worker),
+            Output::Worker(output) => return self.perform_for_worker(output),
             Output::Dispatcher(output) => {
                 let epoch = manager?.raft().epoch();
                 return self.sessions.perform(output, epoch, &self.rpc).map(Input::Dispatcher);
@@ -64,6 +61,7 @@ impl EventLoop {
                 self.discovery
                     .set_leader_term(manager.filter(|_| is_leader).map(|it| it.raft().term()));
                 self.refresh_address();
+                self.refresh_loads();
             }
             Output::LeaderChanged(leader) => self.rpc.set_leader(leader, self.node.is_leader()),
             Output::StoreChanged => {
@@ -90,6 +88,19 @@ impl EventLoop {
             Output::Stopped => self.exit = self.exit.take().or_else(|| self.stopping.take()),
         }
         None
+    }
+
+    fn perform_for_worker(&mut self, output: queue::Output) -> Option<Input> {
+        match &output {
+            queue::Output::Worker(worker::io::Output::Report(report)) => {
+                return self.connection.send_report(report).map(Input::Session);
+            }
+            queue::Output::Worker(worker::io::Output::RunAction { .. }) => {
+                self.discovery.on_task_action(self.host.clock.mono());
+            }
+            _ => {}
+        }
+        self.executor.perform(output).map(Input::Worker)
     }
 
     fn publish_refusal(&self, refusal: Option<Refusal>) {

@@ -135,8 +135,12 @@ async fn next_init_or_join(events: &Receiver<Event>) -> Option<Request> {
             },
             Event::Stop => return None,
             // Late events from a previous swarm.
-            Event::Executor(_) | Event::Log(_) | Event::Rpc(_) | Event::Move(_) | Event::Gossip => {
-            }
+            Event::Executor(_)
+            | Event::Log(_)
+            | Event::Rpc(_)
+            | Event::Move(_)
+            | Event::Gossip
+            | Event::Load(_) => {}
         }
     }
 }

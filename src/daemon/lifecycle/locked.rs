@@ -61,7 +61,10 @@ impl LockedNode<'_> {
                     continue;
                 }
                 Some(Event::Stop) => break Exit::Stop,
-                Some(Event::Log(_) | Event::Rpc(_) | Event::Move(_) | Event::Gossip) | None => {
+                Some(
+                    Event::Log(_) | Event::Rpc(_) | Event::Move(_) | Event::Gossip | Event::Load(_),
+                )
+                | None => {
                     continue;
                 }
             };

@@ -125,7 +125,10 @@ impl SpaceGuard {
             self.collector.run(Some(bytes));
             free = disk_space(&self.directory, reserve)?.free;
         }
-        let spare = free.checked_sub(required).ok_or(ImageError::Reserve { reserve })?;
+        let Some(spare) = free.checked_sub(required) else {
+            self.collector.record_refusal();
+            return Err(ImageError::Reserve { reserve });
+        };
         self.until_check = CHECK_INTERVAL_BYTES.min(spare.max(1));
         Ok(())
     }

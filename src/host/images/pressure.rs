@@ -7,15 +7,21 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
+use std::time::{Duration, Instant};
 
 use super::error::Result;
 use super::limits::{SpaceGuard, disk_space};
 use super::manifest::Descriptor;
 use super::store::{ImageStore, Inner};
+use crate::base::sync::Mutex;
 use crate::model::image::collection::{DiskSpace, ImageNames, LocalImage};
 use crate::model::image::digest::Digest;
 use crate::model::image::record::LayerRecord;
 use crate::model::image::reference::Reference;
+
+/// How long the disk counts as full after an image has not fitted. Its partial download is removed,
+/// so the free space does not show that.
+const REFUSAL_EXPIRY: Duration = Duration::from_secs(300);
 
 /// Removes images if the disk is under pressure. The argument is the size of a write that would use
 /// the reserve, if one waits.
@@ -23,22 +29,30 @@ type Collect = Box<dyn Fn(Option<u64>) + Send + Sync>;
 
 /// The callback that frees disk space. Clones share it. Never call it under the store's lock.
 #[derive(Clone, Default)]
-pub struct Collector(Arc<OnceLock<Collect>>);
+pub struct Collector {
+    collect: Arc<OnceLock<Collect>>,
+    /// When a write was last refused although a collection had run.
+    last_refusal: Arc<Mutex<Option<Instant>>>,
+}
 
 impl_debug!(Collector { .. });
 
 impl Collector {
     pub(super) fn run(&self, blocked_write: Option<u64>) {
-        if let Some(collect) = self.0.get() {
+        if let Some(collect) = self.collect.get() {
             collect(blocked_write);
         }
+    }
+
+    pub(super) fn record_refusal(&self) {
+        *self.last_refusal.lock() = Some(Instant::now());
     }
 }
 
 impl ImageStore {
     /// Only the first call has an effect. Without one, nothing is collected.
     pub(crate) fn set_collector(&self, collect: Collect) {
-        self.inner.limits().collector.0.get_or_init(|| collect);
+        self.inner.limits().collector.collect.get_or_init(|| collect);
     }
 
     /// Collects images if the disk is under pressure, which may wait for a manager. Call this
@@ -49,6 +63,13 @@ impl ImageStore {
 
     pub(crate) fn disk_space(&self) -> Result<DiskSpace> {
         disk_space(&self.inner.root, self.inner.limits().disk_reserve_bytes)
+    }
+
+    /// Whether the disk is down to its reserve, or an image has recently not fitted.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        let last_refusal = *self.inner.limits().collector.last_refusal.lock();
+        last_refusal.is_some_and(|at| at.elapsed() < REFUSAL_EXPIRY)
+            || self.disk_space().is_ok_and(|disk| disk.free < disk.reserve)
     }
 
     /// All images, as collection sees them.

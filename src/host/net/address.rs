@@ -230,6 +230,14 @@ pub(crate) fn all_addresses() -> Vec<(String, IpAddr)> {
     interface_entries().filter_map(|(interface, ip)| Some((interface, ip?))).collect()
 }
 
+/// Whether the interface exists and has a carrier. The kernel clears `IFF_RUNNING` up to a second
+/// late, and sets `IFF_LOWER_UP` before a Wi-Fi link has authenticated.
+#[must_use]
+pub(crate) fn has_carrier(interface: &str) -> bool {
+    let up = InterfaceFlags::IFF_RUNNING | InterfaceFlags::IFF_LOWER_UP;
+    own_addresses().any(|entry| entry.interface_name == interface && entry.flags.contains(up))
+}
+
 /// An interface appears once for each IP address, and once for its hardware address.
 fn interface_entries() -> impl Iterator<Item = (String, Option<IpAddr>)> {
     own_addresses().filter_map(|entry| {

@@ -63,6 +63,14 @@ impl<F: Fn(&str) -> String> Cgroup<F> {
         Some(usage - inactive.filter(|inactive| *inactive < usage).unwrap_or(0))
     }
 
+    /// Memory in use without any page cache.
+    pub(super) fn unreclaimable(&self) -> u64 {
+        let (stat, prefix) = ((self.read)("memory.stat"), if self.is_v2 { "" } else { "total_" });
+        let bytes = |key| field(&stat, &format!("{prefix}{key}")).unwrap_or(0);
+        let reclaimable = bytes("active_file") + bytes("inactive_file") + bytes("slab_reclaimable");
+        self.memory_usage().unwrap_or(0).saturating_sub(reclaimable)
+    }
+
     /// The memory limit, capped at the node's memory.
     pub(super) fn memory_limit(&self, node_memory: u64) -> u64 {
         match self.number(if self.is_v2 { "memory.max" } else { "memory.limit_in_bytes" }) {

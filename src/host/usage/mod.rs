@@ -6,6 +6,7 @@
 mod cgroup;
 mod container;
 mod kernel_file;
+pub(crate) mod memory;
 mod network;
 pub mod node;
 pub mod process;

@@ -59,7 +59,7 @@ fn parse_cpu_times(stat: &str) -> CpuTimes {
     }
 }
 
-fn meminfo_bytes(meminfo: &str, key: &str) -> u64 {
+pub(super) fn meminfo_bytes(meminfo: &str, key: &str) -> u64 {
     field(meminfo, key).unwrap_or(0).saturating_mul(1024)
 }
 

@@ -18,6 +18,7 @@ mod joins;
 mod local_state;
 mod machine;
 mod moves;
+pub(crate) mod outages;
 mod outputs;
 mod process;
 mod quorum_loss;
@@ -186,6 +187,8 @@ pub(crate) struct World {
     now: Time,
     queue: Queue<Event>,
     net: Net,
+    /// No host has a carrier.
+    links_down: bool,
     normal_quality: LinkQuality,
     fsync: Span,
     machines: Vec<Machine>,
@@ -248,6 +251,8 @@ struct Scenario {
     /// Disks and the store lose data, and the user replaces volumes.
     accidents: bool,
     store_accident: Option<StoreAccident>,
+    /// The only faults are those of [`outages`].
+    outages: bool,
 }
 
 /// Runs one seed.
@@ -315,6 +320,21 @@ pub(crate) fn run_with_groups(options: &RunOptions) -> RunStats {
 }
 
 impl Scenario {
+    /// Draws the numbers of managers and workers.
+    fn cluster_size(self, rng: &mut Rng) -> (usize, usize) {
+        let managers = [1, 1, 3, 3, 3, 3, 5][usize::try_from(rng.below(7)).unwrap()];
+        let managers = if self.quorum_loss { managers.max(3) } else { managers };
+        let managers = if self.store_accident.is_some() { 1 } else { managers };
+        let workers = usize::try_from(rng.below(4)).unwrap();
+        if self.accidents || self.standbys {
+            (managers.min(3), workers.max(2))
+        } else if self.outages {
+            [(1, 1), (1, 2), (3, 0), (3, 1)][workers]
+        } else {
+            (managers, workers)
+        }
+    }
+
     fn fault_phase(self) -> Span {
         let factor = match self {
             Self { standbys: true, .. } | Self { groups: true, .. } => STANDBY_PHASE_FACTOR,
@@ -335,15 +355,7 @@ fn run_with(options: &RunOptions, scenario: Scenario) -> RunStats {
 impl World {
     fn new(options: &RunOptions, scenario: Scenario) -> Self {
         let mut rng = Rng::new(options.seed);
-        let managers = [1, 1, 3, 3, 3, 3, 5][usize::try_from(rng.below(7)).unwrap()];
-        let managers = if scenario.quorum_loss { managers.max(3) } else { managers };
-        let managers = if scenario.store_accident.is_some() { 1 } else { managers };
-        let workers = usize::try_from(rng.below(4)).unwrap();
-        let (managers, workers) = if scenario.accidents || scenario.standbys {
-            (managers.min(3), workers.max(2))
-        } else {
-            (managers, workers)
-        };
+        let (managers, workers) = scenario.cluster_size(&mut rng);
         let machines = managers + workers;
         let normal_quality = [LAN, LinkQuality { delay_min: Span::from_millis(10), ..LAN }]
             [usize::from(rng.one_in(4))];
@@ -369,6 +381,7 @@ impl World {
             now: Time(0),
             queue: Queue::new(),
             net: Net::new(machines.len(), normal_quality),
+            links_down: false,
             normal_quality,
             fsync,
             machines,
@@ -380,7 +393,7 @@ impl World {
             running: RunningContainers::default(),
             plan,
             counts: Counts::new(),
-            faults_enabled: true,
+            faults_enabled: !scenario.outages,
             fault_phase: to,
             last_partition_id: 0,
             connections: BTreeMap::new(),

@@ -70,6 +70,10 @@ impl Environment for HostEnvironment<'_> {
         self.0.gossip_heartbeats(self.1)
     }
 
+    fn has_link(&self) -> bool {
+        !self.0.links_down
+    }
+
     fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<NodeId> {
         self.0.nodes_with_key(self.1, key)
     }

@@ -33,6 +33,13 @@ pub(crate) struct RunningContainers {
     duplicated: BTreeMap<(ServiceId, u64), Time>,
 }
 
+impl RunningContainers {
+    /// When each container started.
+    pub(super) fn start_times(&self) -> BTreeMap<Container, Time> {
+        self.since.clone()
+    }
+}
+
 impl World {
     /// Updates the running set after a host's containers changed.
     pub(super) fn update_running(&mut self, machine: usize) {

@@ -50,6 +50,9 @@ impl World {
 
     /// Picks a client's next command.
     pub(super) fn next_command(&mut self, client: usize) -> Option<Command> {
+        if self.scenario.outages {
+            return self.outage_command().filter(|_| client == 0);
+        }
         if !self.faults_enabled {
             return self.cleanup_command(client);
         }

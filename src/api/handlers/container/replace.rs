@@ -55,8 +55,11 @@ pub(super) fn run(
     let Some(service) = task.and_then(|task| service_to_update(&view, task, action)) else {
         return Ok(None);
     };
-    let mut tasks = view.tasks.iter().filter(|it| it.service == service.id && it.should_run());
-    if let Some(task) = tasks.find(|it| it.has_running_container()) {
+    let tasks = view.tasks.iter().filter(|it| it.service == service.id && it.should_run());
+    // An older task may be on a node that is down.
+    if let Some(task) =
+        tasks.filter(|it| it.has_running_container()).max_by_key(|it| it.meta.created)
+    {
         let (id, remote) = (task.id.to_string(), task.node.filter(|_| task.node != view.node));
         if action == "restart" {
             stop_as_requested(api, &id, remote, request)?;

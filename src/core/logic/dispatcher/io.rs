@@ -31,6 +31,8 @@ pub struct Context<'a> {
     pub managers: &'a [ManagerAddress],
     /// Returns each node's last gossip heartbeat. Called only when needed, because it is costly.
     pub gossip_heartbeats: &'a dyn Fn() -> BTreeMap<NodeId, Time>,
+    /// Returns whether this node's network interface has a carrier. Also costly.
+    pub has_link: &'a dyn Fn() -> bool,
 }
 
 impl_debug!(Context<'_> { .. });
@@ -71,6 +73,8 @@ pub enum Input {
     ProbeAnswered(NodeId),
     /// The store has applied new entries. Also the first input of a new dispatcher.
     StoreChanged,
+    /// These nodes have been missing since a cold start. Their tasks wait for them until this time.
+    LateNodes(Vec<NodeId>, Time),
     /// The manager addresses in the context have changed.
     ManagersChanged,
     /// The trust record in the context has changed.

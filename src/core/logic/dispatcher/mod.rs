@@ -134,6 +134,10 @@ impl Dispatcher {
                     self.detector.set_outbound_only(node.id, is_outbound_only);
                 }
             }
+            Input::LateNodes(nodes, until) => {
+                self.track_nodes(now, cx, out);
+                nodes.into_iter().for_each(|node| self.detector.set_late(node, until));
+            }
             Input::ManagersChanged => {
                 self.broadcast(&SessionUpdate::Managers(cx.managers.to_vec()), None, out);
             }
@@ -346,7 +350,11 @@ impl Dispatcher {
                 self.detector.record_gossip(at, node);
             }
         }
+        self.detector.check_link(now, cx.has_link);
         for (node, state) in self.detector.evaluate(now) {
+            if let (NodeState::Down, Some(until)) = (state, self.detector.awaited_until(node)) {
+                out.push(Output::Manager(ManagerInput::NodeLate { node, until }));
+            }
             let reason = self.detector.close_reason(node);
             self.node_log.record(node, state, reason);
             out.push(Output::Manager(match reason {

@@ -24,6 +24,7 @@ pub use crate::model::cluster::Fence;
 use crate::model::cluster::{Cluster, ClusterSpec};
 use crate::model::dispatcher::Dispatcher;
 use crate::model::encoding::schema::{Advisory, Since};
+use crate::model::load::NodeLoad;
 use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::payload;
@@ -87,12 +88,10 @@ pub enum Input {
     /// A worker responded in its session at `at`. Only extends the time for which its tasks with
     /// [`OnDisconnect::Stop`](crate::model::service::OnDisconnect) are assumed to be running.
     WorkerResponded { node: NodeId, at: Time },
-    /// A node's memory usage. Among otherwise equal nodes, the scheduler picks the lowest.
-    Load {
-        node: NodeId,
-        /// Usage in tenths, so that small changes have no effect.
-        tenths: u8,
-    },
+    /// The memory and disk usage of nodes, for the scheduler.
+    Loads(BTreeMap<NodeId, NodeLoad>),
+    /// The node that is about to be reported as Down is late. Its tasks wait for it until this time.
+    NodeLate { node: NodeId, until: Time },
     /// A node's state, as derived from sessions and gossip.
     Health { node: NodeId, state: NodeState },
     /// A node announced that it shuts down or leaves: it is down, and no failover delay applies.

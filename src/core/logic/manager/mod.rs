@@ -279,7 +279,8 @@ impl Manager {
                     *last_contact = at.max(*last_contact);
                 }
             }
-            Input::Load { node, tenths } => self.leader.nodes.set_memory(node, tenths),
+            Input::Loads(all) => all.into_iter().for_each(|(node, load)| self.set_load(node, load)),
+            Input::NodeLate { node, until } => self.await_node(node, until),
             Input::Health { node, state } => self.on_health_changed(now, node, state),
             Input::NodeShutDown { node } => self.node_shut_down(now, node),
             Input::NodeReturned(node) => self.merge_node(now, *node),

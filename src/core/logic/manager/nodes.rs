@@ -5,17 +5,20 @@ use super::io::CommandError;
 use super::maintenance::ABANDONED_JOIN_TIMEOUT;
 use super::write::LOSS_OF_QUORUM;
 use super::{LeaderState, Leadership, Manager};
-use crate::base::id::NodeId;
+use crate::base::collections::BTreeSet;
+use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::failure_detector::SESSION_TIMEOUT;
 use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
 use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::encoding::schema;
 use crate::model::entry::{Change, Precondition};
+use crate::model::load::NodeLoad;
 use crate::model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::resource::Resource;
 use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::task::{Task, TaskState};
 
 impl Manager {
     /// Adds a node that joined, or updates the address of an existing one.
@@ -158,8 +161,17 @@ impl Manager {
             // The node may have been waiting for an upgrade to become a Raft member.
             self.leader.reconcile_members_at = Some(now.mono);
         }
-        let down = self.leader.nodes.state(id) == NodeState::Down;
-        if down && self.leader.planned.tasks_of_node(id).any(|task| task.is_active()) {
+        let (state, planned) = (self.leader.nodes.state(id), &self.leader.planned);
+        let has_rival = |task: &Task| {
+            let mut slot = planned.tasks_of_slot(task.service, task.slot);
+            task.slot > 0 && slot.any(|other| other.id != task.id && other.is_active())
+        };
+        let may_be_replaced = |task: &Task| match state {
+            NodeState::Ready => false,
+            NodeState::Unknown => has_rival(task),
+            NodeState::Down => true,
+        };
+        if planned.tasks_of_node(id).any(|task| task.is_active() && may_be_replaced(task)) {
             self.leader.returning.insert(id);
         } else {
             self.set_state(now, id, NodeState::Ready);
@@ -215,8 +227,29 @@ impl Manager {
         if self.leadership != Leadership::Follower {
             self.leader.failover.shut_down(now.mono, id);
             self.leader.mesh.state_changed(&self.committed, id);
+            self.leader.mark_interrupted(id, |_| true);
             self.on_health_changed(now, id, NodeState::Down);
         }
+    }
+
+    /// Keeps the tasks of a late node from being replaced before `until`. A node that has none to
+    /// lose is not awaited, because global services and updates would wait for it too.
+    pub(super) fn await_node(&mut self, id: NodeId, until: Time) {
+        if self.leader.planned.tasks_of_node(id).any(|task| task.is_active() && task.slot > 0) {
+            self.leader.failover.wait_for(id, until);
+        }
+    }
+
+    /// Records a node's load. Waiting tasks may fit now, and tasks may have to leave a full disk.
+    pub(super) fn set_load(&mut self, id: NodeId, load: NodeLoad) {
+        let LeaderState { nodes, planned, dirty, waiting, .. } = &mut self.leader;
+        let is_disk_full = load.is_disk_full;
+        if self.leadership == Leadership::Follower || !nodes.set_load(id, load) {
+            return;
+        }
+        dirty.extend(&*waiting);
+        let unprepared = planned.tasks_of_node(id).filter(|it| it.status.state < TaskState::Ready);
+        dirty.extend(unprepared.filter(|_| is_disk_full).map(|task| task.service));
     }
 
     /// A node's state as users and the mesh see it.
@@ -293,10 +326,22 @@ impl Manager {
     }
 
     /// Marks a reconnected node ready once it has reported its tasks. Doing so earlier could
-    /// withdraw the replacement of a task that turns out to be dead.
-    pub(super) fn on_node_returned(&mut self, now: Now, id: NodeId) {
+    /// withdraw the replacement of a task that turns out to be dead. The containers of the tasks
+    /// `changed` have exited or restarted.
+    pub(super) fn on_node_returned(&mut self, now: Now, id: NodeId, changed: &BTreeSet<TaskId>) {
         if self.leader.returning.remove(&id) {
+            self.leader.mark_interrupted(id, |task| changed.contains(&task));
             self.set_state(now, id, NodeState::Ready);
+        }
+    }
+}
+
+impl LeaderState {
+    /// Records that the selected tasks of a node have not kept running.
+    fn mark_interrupted(&mut self, node: NodeId, is_selected: impl Fn(TaskId) -> bool) {
+        let tasks = self.planned.tasks_of_node(node);
+        for task in tasks.filter(|task| task.is_active() && is_selected(task.id)) {
+            self.service_states.entry(task.service).or_default().mark_interrupted(task.id);
         }
     }
 }

@@ -156,10 +156,20 @@ impl Manager {
         for chain in report.adopted {
             self.adopt(now, node, chain);
         }
+        let mut changed = BTreeSet::new();
         for (id, status) in report.statuses {
+            let is_same_container = |task: &Arc<Task>| {
+                let known = &task.status;
+                status.state == TaskState::Running
+                    && !status.is_unhealthy()
+                    && (known.pid, known.state) == (status.pid, status.state)
+            };
+            if !self.leader.planned.task(id).is_some_and(is_same_container) {
+                changed.insert(id);
+            }
             self.record_status(now, node, id, status);
         }
-        self.on_node_returned(now, node);
+        self.on_node_returned(now, node, &changed);
         let batch = self.config.report_batch;
         let cleaned = if self.leader.waiting.is_empty() { CLEANUP_DELAY } else { batch };
         for id in report.cleaned {

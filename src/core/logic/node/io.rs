@@ -26,6 +26,8 @@ pub trait Environment {
     fn description(&self) -> NodeDescription;
     /// Each node's last gossip heartbeat.
     fn gossip_heartbeats(&self) -> BTreeMap<NodeId, Time>;
+    /// False if the interface with the node's address has no carrier.
+    fn has_link(&self) -> bool;
     /// The nodes that have acknowledged a gossip key.
     fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<NodeId>;
     fn new_gossip_key(&self) -> Result<[u8; 32], String>;

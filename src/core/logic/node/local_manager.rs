@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use super::Context;
+use super::cold_start::ColdStart;
 use super::io::{CommandResult, Input, Output, SecurityOutput, StorageResult};
 use super::proposals::{Proposals, Purpose, Waiter};
 use super::security::Security;
@@ -26,6 +27,7 @@ pub(super) struct LocalManager {
     pub(super) security: Security,
     /// Present while this manager is the leader.
     pub(super) dispatcher: Option<Dispatcher>,
+    pub(super) cold_start: ColdStart,
     proposals: Proposals,
     events: ClusterEvents,
     /// The leader and the store index that the components last saw.
@@ -34,12 +36,13 @@ pub(super) struct LocalManager {
 }
 
 impl LocalManager {
-    pub(super) fn new(node: NodeId, state: Manager) -> Self {
+    pub(super) fn new(node: NodeId, state: Manager, cold_start: ColdStart) -> Self {
         Self {
             state,
             inputs: VecDeque::new(),
             security: Security::default(),
             dispatcher: None,
+            cold_start,
             proposals: Proposals::default(),
             events: ClusterEvents::new(node),
             leader: None,
@@ -170,6 +173,9 @@ impl LocalManager {
     /// Passes changes of the leadership and the store on to the other components.
     pub(super) fn reconcile(&mut self, cx: &mut Context<'_>) {
         let (leader, index) = (self.state.raft().leader(), self.state.store().index());
+        let session = &cx.worker.session;
+        let has_states = session.leader().is_some() && !session.node_states().is_empty();
+        self.cold_start.observe(cx.now.mono, leader.is_some(), has_states);
         let has_changed = self.set_leading(self.state.is_leader(), cx);
         if std::mem::replace(&mut self.leader, leader) != leader || has_changed {
             cx.out.push(Output::LeaderChanged(leader));
@@ -205,6 +211,10 @@ impl LocalManager {
         cx.out.push(Output::Leading(is_leader));
         if is_leader {
             log::info!("this node leads the swarm");
+            let nodes = self.state.store().nodes().map(|node| node.id);
+            let states = cx.worker.session.node_states();
+            let (late, until) = self.cold_start.late_nodes(cx.now.mono, nodes, states);
+            self.dispatch(Dispatch::LateNodes(late, until), cx);
             // Forces a reload, because a follower does not apply the stored roots.
             self.security.trust = None;
             self.step_session(worker_session::Input::Reset, cx);
@@ -276,6 +286,7 @@ impl LocalManager {
             trust: self.security.trust.as_ref(),
             managers: cx.worker.session.managers(),
             gossip_heartbeats: &|| cx.env.gossip_heartbeats(),
+            has_link: &|| cx.env.has_link(),
         };
         let mut outputs = Vec::new();
         dispatcher.step(cx.now.mono, input, state, &mut outputs);

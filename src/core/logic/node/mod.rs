@@ -10,6 +10,7 @@
 //! 3. changes of the role, the leadership, the store and the trust, each of which may cause the next;
 //! 4. the shutdown, so that the last reports precede the end of the session.
 
+mod cold_start;
 pub mod io;
 mod local_manager;
 mod local_worker;
@@ -22,6 +23,7 @@ mod tests;
 
 use std::net::SocketAddr;
 
+use self::cold_start::ColdStart;
 use self::io::{Environment, Input, Output, StorageResult};
 use self::local_manager::LocalManager;
 use self::local_worker::LocalWorker;
@@ -139,7 +141,8 @@ impl Node {
             id,
             worker: LocalWorker::new(worker, WorkerSession::new(id, managers)),
             role: RoleState::new(manager.is_some()),
-            manager: manager.map(|manager| Box::new(LocalManager::new(id, manager))),
+            manager: manager
+                .map(|manager| Box::new(LocalManager::new(id, manager, ColdStart::new()))),
             moves: Coordinator::default(),
             standbys: standby::Coordinator::default(),
             address: None,
@@ -175,6 +178,7 @@ impl Node {
     ) -> Option<u64> {
         let (Some(manager), cx) = &mut self.split(now, env, out) else { return None };
         let epoch = manager.state.raft().epoch() + 1;
+        manager.cold_start = ColdStart::none();
         manager.run(cx, |state, out| state.force_new_cluster(now, out));
         manager.state.raft().members().is_sole_voter(cx.node).then_some(epoch)
     }
@@ -205,7 +209,8 @@ impl Node {
                 // The node may have been demoted while the job ran.
                 if self.role.certified == Role::Manager {
                     log::info!("this node is a manager now");
-                    self.manager = Some(Box::new(LocalManager::new(self.id, *manager)));
+                    let manager = LocalManager::new(self.id, *manager, ColdStart::none());
+                    self.manager = Some(Box::new(manager));
                     out.push(Output::RoleChanged);
                 }
             }

@@ -23,6 +23,10 @@ const ID: NodeId = NodeId::new(1);
 struct FakeHost;
 
 impl Environment for FakeHost {
+    fn has_link(&self) -> bool {
+        true
+    }
+
     fn description(&self) -> NodeDescription {
         fixture::node(1).description
     }

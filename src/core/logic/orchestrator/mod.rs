@@ -58,6 +58,10 @@ pub struct ServiceState {
     down_since: BTreeMap<TaskId, Time>,
     /// Tasks on down nodes that already got a replacement.
     replaced: BTreeSet<TaskId>,
+    /// Until when each unreachable task may take its slot back from a running replacement.
+    return_deadlines: BTreeMap<TaskId, Time>,
+    /// Tasks whose containers have stopped, or will stop, while their nodes are away.
+    interrupted: BTreeSet<TaskId>,
     /// Moves in progress: new task to old task.
     moving: BTreeMap<TaskId, TaskId>,
     /// The update in progress.
@@ -69,6 +73,11 @@ impl ServiceState {
     /// Clears the state, which is then rebuilt from the store.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
+    }
+
+    /// Records that a task has not kept running, so that it does not displace a running replacement.
+    pub(crate) fn mark_interrupted(&mut self, task: TaskId) {
+        self.interrupted.insert(task);
     }
 }
 
@@ -156,7 +165,7 @@ fn reconcile_slots(
     jobs::stop_previous_runs(tx);
     nodes::evict(tx, service_state, wake);
     nodes::cancel_failed_moves(tx, service_state);
-    nodes::reconcile_lost(tx, service_state);
+    nodes::reconcile_lost(tx, service_state, wake);
     restart::replace_exited(tx, service_state, wake);
     moves::stop_tasks(tx);
     schedule::stop_stuck_tasks(tx);

@@ -2,15 +2,19 @@
 //!
 //! * **Drained or unsuitable:** the task is shut down, and its successor waits for that unless the
 //!   two may overlap. A drain leaves a task to the move of its volume, if there is one.
+//! * **Disk full:** a task that is still being prepared moves, if a node with space can run it.
 //! * **Removed:** the task is orphaned and replaced immediately. With `on_disconnect=stop`, that
 //!   happens only after the worker's lease, because the node may still be running it.
 //! * **Paused or Unknown:** nothing changes; the containers still run.
 //!
-//! **Down:** the task is replaced immediately, but stays desired while it may be running and its
-//! replacement is not. If the replacement starts first, the lost task stops when its node returns.
-//! If the node returns first, the replacement is withdrawn. Special cases:
+//! **Down:** the task is replaced immediately, but stays desired. If its node returns within
+//! [`RETURN_TIMEOUT`] and it still runs, it keeps the slot and the replacement goes. A task without a
+//! health check counts as running long before it works, so only the original is known to work.
+//! Special cases:
 //!
 //! * A lost task that is outdated or was never seen to start is shut down immediately.
+//! * A running replacement wins over a task that was not running yet, is unhealthy, or was
+//!   interrupted, as by a reboot. If the replacement does not run yet, it is withdrawn.
 //! * With `on_disconnect=stop`, the replacement is created immediately but starts only after the
 //!   worker's lease plus a margin, when the lost task is dead.
 //! * A task on the node that holds its volume stays desired, even if outdated. Its replacement
@@ -26,10 +30,11 @@ use std::sync::Arc;
 
 use super::transaction::{SlotKey, Transaction, satisfies_constraints};
 use super::{ServiceState, WakeTime};
-use super::{handover, moves, restart, update, volumes};
+use super::{handover, moves, placement, restart, update, volumes};
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Time};
+use crate::logic::failover::RETURN_TIMEOUT;
 use crate::logic::scheduler;
 use crate::logic::store::Store;
 use crate::model::node::{Availability, Node, NodeState};
@@ -76,6 +81,8 @@ struct ActiveTask {
     reachability: Reachability,
     outdated: bool,
     adopted: bool,
+    /// It is running and healthy, and has not been interrupted.
+    is_working: bool,
     state: TaskState,
 }
 
@@ -99,6 +106,10 @@ pub(super) fn evict(
         for id in ids {
             let Some(task) = tx.task(*id) else { continue };
             match check_eviction(tx, task) {
+                Eviction::Keep if placement::should_leave_full_disk(tx, &slots, *key, *id) => {
+                    tx.set_desired(*id, TaskState::Remove);
+                    successor_delay = Some(Span::ZERO);
+                }
                 Eviction::Keep => {}
                 Eviction::NodeRemoved => orphan_after_lease(tx, service_state, wake, *id),
                 Eviction::Drained => {
@@ -226,7 +237,11 @@ pub(super) fn create_successor(
 }
 
 /// Replaces tasks on down nodes, and reduces each slot to one task when the nodes return.
-pub(super) fn reconcile_lost(tx: &mut Transaction<'_>, service_state: &mut ServiceState) {
+pub(super) fn reconcile_lost(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+) {
     let slots = tx.slots();
     service_state.replaced.retain(|id| tx.task(*id).is_some_and(|task| tx.is_lost(task)));
     for (key, ids) in &slots.occupied {
@@ -238,13 +253,19 @@ pub(super) fn reconcile_lost(tx: &mut Transaction<'_>, service_state: &mut Servi
         let mut active: Vec<ActiveTask> =
             ids.iter().filter_map(|id| active_task(tx, service_state, *id)).collect();
         if active.len() > 1 {
-            stop_redundant(tx, &active);
+            stop_redundant(tx, service_state, wake, &active);
             active.retain(|it| tx.task(it.id).is_some_and(Task::is_active));
         }
         if active.iter().any(|it| it.reachability == Reachability::Lost) {
             replace_lost(tx, service_state, *key, &active);
         }
     }
+    let is_away = |id: &TaskId| {
+        let node = tx.task(*id).filter(|task| task.is_active()).and_then(|task| task.node);
+        node.is_some_and(|node| tx.node_state(node) != NodeState::Ready)
+    };
+    service_state.return_deadlines.retain(|id, _| is_away(id));
+    service_state.interrupted.retain(is_away);
 }
 
 fn active_task(
@@ -262,21 +283,56 @@ fn active_task(
     // A moving task stops once its replacement runs, as in a start-first update.
     let moves = service_state.moving.values().any(|old| *old == id);
     let (outdated, adopted) = (moves || tx.is_outdated(task), task.adopted_from.is_some());
-    Some(ActiveTask { id, reachability, outdated, adopted, state: task.status.state })
+    let state = task.status.state;
+    let is_working = state == TaskState::Running
+        && !task.status.is_unhealthy()
+        && !service_state.interrupted.contains(&id);
+    Some(ActiveTask { id, reachability, outdated, adopted, is_working, state })
+}
+
+/// The unreachable task among `older` that may still take its slot back from a running replacement.
+fn awaited_task(
+    tx: &Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+    older: &[ActiveTask],
+) -> Option<TaskId> {
+    let is_candidate = |it: &&ActiveTask| {
+        it.reachability != Reachability::Reachable && it.is_working && !it.outdated
+    };
+    let task = tx.task(older.iter().rfind(is_candidate)?.id)?;
+    let now = tx.now.mono;
+    let deadline = *service_state.return_deadlines.entry(task.id).or_insert(now + RETURN_TIMEOUT);
+    if task.stops_on_disconnect() || deadline <= now {
+        return None;
+    }
+    wake.at(deadline);
+    Some(task.id)
 }
 
 /// Stops the redundant tasks of a slot with several desired ones.
-fn stop_redundant(tx: &mut Transaction<'_>, active: &[ActiveTask]) {
+fn stop_redundant(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+    active: &[ActiveTask],
+) {
     let is_reachable = |it: &&ActiveTask| it.reachability == Reachability::Reachable;
     let is_running = |it: &&ActiveTask| it.state == TaskState::Running;
-    // The newest running task keeps the slot, so a replacement beats a returning task.
-    let newest = active.iter().filter(is_reachable).filter(is_running).rfind(|it| !it.outdated);
-    if let Some(survivor) = newest {
-        for it in active.iter().filter(|it| it.id != survivor.id) {
-            // A replacement that was not needed leaves no history.
-            let unused = it.state < TaskState::Starting
-                && it.reachability == Reachability::Reachable
-                && !it.outdated;
+    let serves = |it: &ActiveTask| is_reachable(&it) && is_running(&it) && !it.outdated;
+    // The oldest working task keeps the slot, so a returning task beats its replacement.
+    let oldest_working = active.iter().position(|it| serves(it) && it.is_working);
+    if let Some(index) = oldest_working.or_else(|| active.iter().rposition(serves)) {
+        let awaited = awaited_task(tx, service_state, wake, &active[..index]);
+        for (position, it) in active.iter().enumerate() {
+            if position == index || Some(it.id) == awaited {
+                continue;
+            }
+            // A replacement that was not needed leaves no history. A slot's newest task would
+            // otherwise name the wrong node for its data.
+            let is_unstarted =
+                it.state < TaskState::Starting && it.reachability == Reachability::Reachable;
+            let unused = !it.outdated && (is_unstarted || position > index);
             tx.set_desired(it.id, if unused { TaskState::Remove } else { TaskState::Shutdown });
         }
         return;

@@ -5,18 +5,23 @@
 //! reservations, so that it can be prepared in the meantime ([`handover`]).
 
 use super::transaction::{SlotKey, Slots, Transaction, creation_order, status};
-use super::{handover, moves, update, volumes};
+use super::{handover, moves, restart, update, volumes};
 use crate::base::id::{NodeId, TaskId};
+use crate::logic::scheduler::MemoryPolicy;
 use crate::logic::volumes::named_mounts;
 use crate::logic::{allocator, scheduler};
+use crate::model::node::{Availability, NodeState};
+use crate::model::service::Mode;
 use crate::model::task::{Task, TaskState};
 
 /// Placement hints that a new task inherits from its slot.
+#[derive(Default)]
 struct SlotHints {
     /// The node of the slot's previous task, if that left data in a volume there.
     volume_node: Option<NodeId>,
     /// Tasks whose place the new one may take, because it starts only after they have stopped.
     replaced: Vec<TaskId>,
+    memory_policy: MemoryPolicy,
 }
 
 /// Places the tasks that wait, oldest first. True if one still waits.
@@ -67,7 +72,7 @@ impl SlotHints {
     ) -> Self {
         let slot_tasks = &slots.occupied[&key];
         let Some(task) = tx.task(id) else {
-            return Self { volume_node: None, replaced: Vec::new() };
+            return Self::default();
         };
         // The previous task's node may not have reported its image volumes yet.
         let writes = named_mounts(&task.spec).any(|mount| mount.is_writable())
@@ -83,8 +88,47 @@ impl SlotHints {
                 replaced.extend(handover::predecessors(tx, slot_tasks, task));
             }
         }
-        Self { volume_node, replaced }
+        Self { volume_node, replaced, memory_policy: memory_policy(tx, slot_tasks, id) }
     }
+}
+
+/// A task needs free memory if it only moves, because the node of its slot is gone or drained. An
+/// update of the service lifts that requirement.
+fn memory_policy(tx: &Transaction<'_>, slot: &[TaskId], id: TaskId) -> MemoryPolicy {
+    let mut others = slot.iter().filter(|it| **it != id).filter_map(|it| tx.task(*it));
+    let previous = others.rfind(|it| it.is_assigned()).filter(|it| !tx.is_outdated(it));
+    let is_usable = |id| {
+        tx.node_state(id) == NodeState::Ready
+            && tx.store.node(id).is_some_and(|it| it.spec.availability != Availability::Drain)
+    };
+    match previous.and_then(|it| it.node) {
+        Some(node) if !is_usable(node) => MemoryPolicy::Require,
+        Some(_) | None => MemoryPolicy::Prefer,
+    }
+}
+
+/// Whether a task is being prepared on a full disk, and its successor would get a node with space.
+pub(super) fn should_leave_full_disk(
+    tx: &mut Transaction<'_>,
+    slots: &Slots,
+    key: SlotKey,
+    id: TaskId,
+) -> bool {
+    let is_stuck = |task: &&Task| {
+        let is_preparing = task.is_assigned() && task.status.state < TaskState::Ready;
+        let has_space = task.node.is_none_or(|node| !tx.is_disk_full(node));
+        is_preparing && !has_space && task.should_run() && !tx.is_lost(task)
+    };
+    // Only these get a successor. A job's task may have run, whatever its state says.
+    let service = tx.service();
+    let is_movable =
+        matches!(service.spec.mode, Mode::Replicated { .. }) && restart::may_reschedule(service);
+    let Some(task) = tx.task(id).filter(is_stuck).filter(|_| is_movable) else { return false };
+    let mut trial = Task { node: None, ..task.clone() };
+    let hints = SlotHints::new(tx, slots, key, id, false);
+    let node = choose_node(tx, &mut trial, &hints);
+    tx.recount_nodes();
+    node.is_ok_and(|node| !tx.is_disk_full(node))
 }
 
 /// A task of the slot is stopping, or the first successor of a running one has a node.
@@ -137,6 +181,7 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot: &SlotHints) -> bool {
     {
         (Some(reason), _) => Err(reason),
         (None, Some(node)) => {
+            tx.nodes().set_memory_policy(MemoryPolicy::Prefer);
             let placed = tx.nodes().place_among(&[node], &mut task, &slot.replaced);
             placed.map(|_| scheduler::MESSAGE_CONFIRMED)
         }
@@ -186,6 +231,7 @@ fn choose_node(
     slot: &SlotHints,
 ) -> Result<NodeId, String> {
     let location = volumes::locate(tx, task)?;
+    tx.nodes().set_memory_policy(slot.memory_policy);
     let allowed = |node: &NodeId| location.as_ref().is_none_or(|it| it.nodes.contains(node));
     if let Some(volume_node) = slot.volume_node.filter(allowed)
         && !tx.nodes().has_repeated_failures(volume_node, task)

@@ -151,6 +151,10 @@ impl<'a> Transaction<'a> {
         self.node_table.state(node)
     }
 
+    pub(super) fn is_disk_full(&self, node: NodeId) -> bool {
+        self.node_table.is_disk_full(node)
+    }
+
     /// Whether the task is assigned to a node that is down.
     pub(super) fn is_lost(&self, task: &Task) -> bool {
         let placed = task.status.state >= TaskState::Assigned;

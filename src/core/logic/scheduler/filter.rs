@@ -1,7 +1,7 @@
 //! The filters, in swarm's order, with swarm's explanations (swarmkit `manager/scheduler/filter.go`).
 //!
 //! Swarm's plugin and cluster volume filters are omitted, since skep has neither. The device filter
-//! is specific to skep: Docker services have no devices.
+//! is specific to skep: Docker services have no devices. So is the filter for the memory in use.
 
 use super::constraint::Constraint;
 use super::{NodeInfo, TASKS_PER_NODE_MAX, platform};
@@ -25,10 +25,21 @@ enum Filter {
     MaxReplicas,
     TaskLimit,
     FeatureLevel,
+    Memory,
+}
+
+/// A node that is considered for a task.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate<'a> {
+    pub(super) info: &'a NodeInfo,
+    /// The active tasks of the task's service on the node.
+    pub(super) service_tasks: u64,
+    /// The task requires more memory than the node has left.
+    pub(super) is_out_of_memory: bool,
 }
 
 impl Filter {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Ready,
         Self::Resource,
         Self::Device,
@@ -38,10 +49,12 @@ impl Filter {
         Self::MaxReplicas,
         Self::TaskLimit,
         Self::FeatureLevel,
+        Self::Memory,
     ];
 
-    /// Whether the node, with `service_tasks` active tasks of the service, passes this filter.
-    fn passes(self, info: &NodeInfo, service_tasks: u64, task: &Task) -> bool {
+    /// Whether the node passes this filter.
+    fn passes(self, candidate: Candidate<'_>, task: &Task) -> bool {
+        let Candidate { info, service_tasks, is_out_of_memory } = candidate;
         match self {
             Self::Ready => {
                 info.state == NodeState::Ready
@@ -61,6 +74,7 @@ impl Filter {
                 let level = info.node.feature_level();
                 level >= FEATURE_LEVEL || level >= task.required_level()
             }
+            Self::Memory => !is_out_of_memory,
         }
     }
 
@@ -83,13 +97,14 @@ impl Filter {
                 let more = if nodes > outdated.len() { " and others" } else { "" };
                 format!("upgrade skep on {}{more} to run this service", outdated.join(", "))
             }
+            Self::Memory => on("insufficient free memory"),
         }
     }
 }
 
 /// Whether the node passes all filters.
-pub(super) fn passes(info: &NodeInfo, service_tasks: u64, task: &Task) -> bool {
-    Filter::ALL.iter().all(|filter| filter.passes(info, service_tasks, task))
+pub(super) fn passes(candidate: Candidate<'_>, task: &Task) -> bool {
+    Filter::ALL.iter().all(|filter| filter.passes(candidate, task))
 }
 
 /// How many nodes each filter rejected.
@@ -102,12 +117,12 @@ pub(super) struct Rejections {
 
 impl Rejections {
     /// Counts the first filter that rejects the node, if any.
-    pub(super) fn record(&mut self, info: &NodeInfo, service_tasks: u64, task: &Task) {
-        let index = Filter::ALL.iter().position(|filter| !filter.passes(info, service_tasks, task));
+    pub(super) fn record(&mut self, candidate: Candidate<'_>, task: &Task) {
+        let index = Filter::ALL.iter().position(|filter| !filter.passes(candidate, task));
         let Some(index) = index else { return };
         self.counts[index] += 1;
         if Filter::ALL[index] == Filter::FeatureLevel && self.outdated.len() < NAMES_MAX {
-            self.outdated.push(info.node.display_name());
+            self.outdated.push(candidate.info.node.display_name());
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::generic::GenericUsage;
 use crate::base::collections::BTreeMap;
+use crate::base::id::ServiceId;
 use crate::model::node::{Node, NodeState};
 use crate::model::resource::Generic;
 use crate::model::service::{Port, PublishMode};
@@ -15,8 +16,8 @@ pub(crate) struct NodeInfo {
     pub(super) node: Arc<Node>,
     pub(super) state: NodeState,
     pub(super) tasks: u64,
-    /// Reported memory use in tenths. Only a ranking hint, never a filter.
-    memory_tenths: u8,
+    /// The number of those tasks by service.
+    pub(super) services: BTreeMap<ServiceId, u64>,
     nano_cpus: u128,
     memory_bytes: u128,
     generic: GenericUsage,
@@ -30,21 +31,12 @@ impl NodeInfo {
             node,
             state,
             tasks: 0,
-            memory_tenths: 0,
+            services: BTreeMap::new(),
             nano_cpus: 0,
             memory_bytes: 0,
             generic: GenericUsage::default(),
             host_ports: BTreeMap::new(),
         }
-    }
-
-    pub(super) fn set_memory_tenths(&mut self, memory_tenths: u8) {
-        self.memory_tenths = memory_tenths;
-    }
-
-    /// Tenths of its memory in use.
-    pub(super) const fn memory_tenths(&self) -> u8 {
-        self.memory_tenths
     }
 
     /// Adds an unfinished task's reservations.
@@ -57,6 +49,7 @@ impl NodeInfo {
             self.host_ports.entry(port.published).or_default().push(port.clone());
         }
         self.tasks += 1;
+        *self.services.entry(task.service).or_default() += 1;
     }
 
     /// Releases the reservations of a task added before.
@@ -75,6 +68,9 @@ impl NodeInfo {
             }
         }
         self.tasks = self.tasks.saturating_sub(1);
+        if let Some(count @ 2..) = self.services.remove(&task.service) {
+            self.services.insert(task.service, count - 1);
+        }
     }
 
     /// Whether the task's reservations fit.

@@ -12,6 +12,7 @@ pub mod constraint;
 mod filter;
 mod generic;
 mod info;
+mod load;
 mod nodes;
 mod overlay;
 mod platform;
@@ -22,6 +23,7 @@ mod tests;
 
 pub(crate) use self::filter::{has_devices, meets_constraints, supports_platform};
 pub(crate) use self::info::NodeInfo;
+pub(crate) use self::load::MemoryPolicy;
 pub use self::nodes::NodeTable;
 pub(crate) use self::nodes::reservations_still_fit;
 pub use self::overlay::Overlay;

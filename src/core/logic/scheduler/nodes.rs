@@ -8,11 +8,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::info::NodeInfo;
+use super::load::Loads;
 use super::{FAILURES_MAX, FAILURES_WINDOW};
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::store::{Effect, Store, Stored};
+use crate::model::load::NodeLoad;
 use crate::model::node::{Node, NodeState};
 use crate::model::object::ObjectId;
 use crate::model::task::{Task, TaskState};
@@ -25,7 +27,7 @@ const FAILURE_HISTORY_MAX: usize = 4 * FAILURES_MAX;
 pub struct NodeTable {
     infos: BTreeMap<NodeId, NodeInfo>,
     states: BTreeMap<NodeId, NodeState>,
-    memory: BTreeMap<NodeId, u8>,
+    pub(super) loads: Loads,
     /// Active tasks per service and node. Zero counts are omitted.
     active: BTreeMap<(ServiceId, NodeId), u64>,
     /// The placed tasks as they were counted, so that they can be subtracted when they change.
@@ -50,11 +52,11 @@ impl NodeTable {
         nodes
     }
 
-    /// Rebuilds the table after a failed write or a snapshot restore. Node states and memory use
-    /// are kept.
+    /// Rebuilds the table after a failed write or a snapshot restore. Node states and loads are
+    /// kept.
     pub(crate) fn reset(&mut self, store: &Store) {
-        let (states, memory) = (std::mem::take(&mut self.states), std::mem::take(&mut self.memory));
-        *self = Self { states, memory, ..Self::default() };
+        let (states, loads) = (std::mem::take(&mut self.states), std::mem::take(&mut self.loads));
+        *self = Self { states, loads, ..Self::default() };
         self.load(store);
     }
 
@@ -76,6 +78,7 @@ impl NodeTable {
             Effect::Remove(ObjectId::Task(id)) => self.release_task(*id),
             Effect::Remove(ObjectId::Service(id)) => {
                 self.failures.retain(|(service, _), _| service != id);
+                self.loads.remove_service(*id);
             }
             Effect::Put(_) | Effect::Remove(_) => {}
         }
@@ -102,12 +105,15 @@ impl NodeTable {
         &self.states
     }
 
-    /// Sets the node's reported memory use.
-    pub(crate) fn set_memory(&mut self, id: NodeId, memory: u8) {
-        self.memory.insert(id, memory);
-        if let Some(info) = self.infos.get_mut(&id) {
-            info.set_memory_tenths(memory);
-        }
+    /// Sets a node's load, and returns whether it has changed.
+    pub(crate) fn set_load(&mut self, id: NodeId, load: NodeLoad) -> bool {
+        self.loads.set(id, load)
+    }
+
+    /// Whether the node has reported a full disk.
+    #[must_use]
+    pub(crate) fn is_disk_full(&self, id: NodeId) -> bool {
+        self.loads.is_disk_full(id)
     }
 
     fn put_node(&mut self, node: &Arc<Node>) {
@@ -116,7 +122,6 @@ impl NodeTable {
             return;
         }
         let mut info = NodeInfo::new(Arc::clone(node), self.state(node.id));
-        info.set_memory_tenths(self.memory.get(&node.id).copied().unwrap_or_default());
         // The node was added after its tasks, which is rare.
         for task in self.counted.values().filter(|task| task.node == Some(node.id)) {
             info.add(task);
@@ -127,7 +132,11 @@ impl NodeTable {
     fn remove_node(&mut self, id: NodeId) {
         self.infos.remove(&id);
         self.states.remove(&id);
-        self.memory.remove(&id);
+        self.loads.remove_node(id);
+        if self.infos.len() == 1 {
+            // A single node samples nothing, so its last load would stay for ever.
+            self.loads = Loads::default();
+        }
         self.failures.retain(|(_, node), _| *node != id);
     }
 
@@ -202,8 +211,8 @@ impl NodeTable {
     /// Everything but failures, for comparison.
     #[cfg(test)]
     pub(super) fn debug_state(&self) -> String {
-        let Self { infos, states, memory, active, counted, failures: _ } = self;
-        format!("{infos:#?} {states:#?} {memory:#?} {active:#?} {:#?}", counted.keys())
+        let Self { infos, states, loads, active, counted, failures: _ } = self;
+        format!("{infos:#?} {states:#?} {loads:#?} {active:#?} {:#?}", counted.keys())
     }
 
     pub(super) const fn infos(&self) -> &BTreeMap<NodeId, NodeInfo> {

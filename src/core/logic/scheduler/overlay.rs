@@ -5,8 +5,9 @@
 
 use std::borrow::Cow;
 
-use super::filter::{self, Rejections};
+use super::filter::{self, Candidate, Rejections};
 use super::info::NodeInfo;
+use super::load::MemoryPolicy;
 use super::nodes::{NodeTable, is_active, is_placed};
 use super::rank::{DecisionTree, Rank};
 use crate::base::collections::BTreeMap;
@@ -28,6 +29,7 @@ pub struct Overlay<'a> {
     /// Tasks that differ from the table; `None` holds no resources.
     tasks: BTreeMap<TaskId, Option<Task>>,
     group: Option<Group>,
+    memory_policy: MemoryPolicy,
 }
 
 /// The kind of task placed last, and the ranked nodes for the next one like it.
@@ -62,6 +64,14 @@ impl<'a> Overlay<'a> {
             active: BTreeMap::new(),
             tasks: BTreeMap::new(),
             group: None,
+            memory_policy: MemoryPolicy::Prefer,
+        }
+    }
+
+    /// Sets the policy for the following placements.
+    pub(crate) fn set_memory_policy(&mut self, policy: MemoryPolicy) {
+        if std::mem::replace(&mut self.memory_policy, policy) != policy {
+            self.group = None;
         }
     }
 
@@ -169,9 +179,9 @@ impl<'a> Overlay<'a> {
             // Free resources come first, so that both tasks can run at once if they need to.
             let (info, service_tasks) = self
                 .info_without(*node, task.service, &[])
-                .filter(|(info, service_tasks)| filter::passes(info, *service_tasks, task))
+                .filter(|(info, count)| filter::passes(self.candidate(info, *count, task), task))
                 .or_else(|| self.info_without(*node, task.service, replaced))?;
-            rejections.record(&info, service_tasks, task);
+            rejections.record(self.candidate(&info, service_tasks, task), task);
             Some((self.rank_of(&info, service_tasks, task)?, info.claim(task)))
         });
         let best = ranked.min_by_key(|(rank, _)| *rank);
@@ -251,21 +261,29 @@ impl<'a> Overlay<'a> {
     }
 
     fn rank_of(&self, info: &NodeInfo, service_tasks: u64, task: &Task) -> Option<Rank> {
-        let node = info.node.id;
-        filter::passes(info, service_tasks, task).then(|| Rank {
+        let (node, loads) = (info.node.id, &self.nodes.loads);
+        filter::passes(self.candidate(info, service_tasks, task), task).then(|| Rank {
+            is_disk_full: loads.is_disk_full(node),
+            lacks_memory: !loads.has_memory(info, task.service, self.memory_policy),
             failures: self.nodes.failures(node, task, self.now),
             service_tasks,
             tasks: info.tasks,
-            memory: info.memory_tenths(),
+            memory: loads.used_tenths(node),
             node,
         })
+    }
+
+    fn candidate<'b>(&self, info: &'b NodeInfo, service_tasks: u64, task: &Task) -> Candidate<'b> {
+        let is_out_of_memory = self.memory_policy == MemoryPolicy::Require
+            && !self.nodes.loads.has_memory(info, task.service, self.memory_policy);
+        Candidate { info, service_tasks, is_out_of_memory }
     }
 
     fn explain_rejection(&self, task: &Task) -> String {
         let mut rejections = Rejections::default();
         for id in self.nodes.infos().keys() {
             if let Some(info) = self.info(*id) {
-                rejections.record(info, self.active(task.service, *id), task);
+                rejections.record(self.candidate(info, self.active(task.service, *id), task), task);
             }
         }
         rejections.explain()

@@ -11,6 +11,9 @@ pub(crate) const SPREAD_MAX: usize = 16;
 /// A node's rank for a task; lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
+    pub(super) is_disk_full: bool,
+    /// The task would not fit into the memory that the node has left.
+    pub(super) lacks_memory: bool,
     /// Failures of the service's version on the node, if above the threshold.
     pub(super) failures: usize,
     /// Active tasks of the service.

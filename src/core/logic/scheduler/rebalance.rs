@@ -13,6 +13,7 @@
 use std::sync::Arc;
 
 use super::info::NodeInfo;
+use super::load::MemoryPolicy;
 use super::nodes::NodeTable;
 use super::overlay::Overlay;
 use crate::base::id::{NodeId, ServiceId, TaskId};
@@ -150,6 +151,7 @@ fn candidate(store: &Store, nodes: &NodeTable, service: &Service, now: Now) -> O
         return None;
     }
     let mut overlay = Overlay::new(nodes, now.wall);
+    overlay.set_memory_policy(MemoryPolicy::Require);
     let from = live()
         .filter_map(|task| {
             Some((overlay.spread_counts(&trial_task, task.node?), task.slot, task.id))

@@ -96,11 +96,12 @@ impl TaskMachine {
                 self.set_state(TaskState::Failed, now.wall, "started", ERR_WENT_DOWN.to_owned());
             }
             HostState::Exited if !self.restarts_after_reboot() => self.apply_exit(),
+            // The state cannot go back, so the missing pid tells the leader that nothing runs.
             HostState::Empty
             | HostState::Partial
             | HostState::Created
             | HostState::Exited
-            | HostState::Cleaned => {}
+            | HostState::Cleaned => self.status.pid = 0,
         }
     }
 

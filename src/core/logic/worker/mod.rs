@@ -7,9 +7,9 @@
 //!
 //! **After a reboot** no containers remain. A task that should still run is prepared and started
 //! again under the same id, with its slot, address and mounts, and without contacting a registry.
-//! States never move backwards, so it stays `Running` meanwhile, out of the rotation. It is then
-//! reported with its new pid and the message `restarted after reboot`. A task with restart
-//! condition `none` fails instead, if it was started before.
+//! States never move backwards, so it stays `Running` meanwhile, without a pid and out of the
+//! rotation. It is then reported with its new pid and the message `restarted after reboot`. A task
+//! with restart condition `none` fails instead, if it was started before.
 //!
 //! **While disconnected** from the managers, tasks keep running. The worker first stops tasks that
 //! must not run twice (`session`), and after [`LOCAL_RESTART_DELAY`] creates successors itself

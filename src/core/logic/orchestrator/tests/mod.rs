@@ -15,6 +15,8 @@
 //!         job=2/5 (concurrent/total) mode=global-job disconnect=stop network=N|none schedule=@hourly
 //! adopt N failed running (task N failed and its successor, made by its worker, runs)
 //! move N (to a better node) | unwanted N STATE (stopped without a successor, as by a merge)
+//! load NODE AVAILABLE [LARGEST:SETTLED:STARTING] [full] | interrupt N NODE (returns after a reboot)
+//! timeout (ends the wait for lost tasks, without advancing the clock)
 //! rollback | remove | forget (what is held in memory) | clock SECONDS (wall clock, ahead or back)
 //! workers SECONDS (how far their wall clocks are off)
 //! is N… starting|running|complete|failed|rejected|shutdown | hold N… failed (its address is not yet free)
@@ -47,6 +49,7 @@ use crate::logic::scheduler::NodeTable;
 use crate::logic::store::{INTERNAL_REQUEST, Store};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::entry::{Change, Entry};
+use crate::model::load::NodeLoad;
 use crate::model::node::{Availability, NodeState};
 use crate::model::object::{Object, ObjectId};
 use crate::model::resource::Generic;
@@ -58,6 +61,8 @@ const SERVICE: ServiceId = ServiceId::new(1);
 pub(super) struct Harness {
     pub(super) store: Store,
     states: BTreeMap<NodeId, NodeState>,
+    /// The nodes' loads, in the order of their arrival.
+    loads: Vec<(NodeId, NodeLoad)>,
     /// Running tasks complete immediately.
     pub(super) auto_complete: bool,
     /// Tasks that workers stopped on their own.
@@ -102,6 +107,7 @@ impl Harness {
         Self {
             store: fixture::store(objects),
             states: BTreeMap::new(),
+            loads: Vec::new(),
             auto_complete: false,
             self_stopped: BTreeSet::new(),
             down_since: BTreeMap::new(),
@@ -134,7 +140,8 @@ impl Harness {
     fn reconcile_until_idle(&mut self) {
         for _ in 0..20 {
             let now = self.now();
-            let nodes = NodeTable::new(&self.store, &self.states);
+            let mut nodes = NodeTable::new(&self.store, &self.states);
+            self.loads.iter().for_each(|(node, load)| _ = nodes.set_load(*node, load.clone()));
             let mut tx = Transaction::new(&self.store, &nodes, &mut self.rng, now);
             match self.store.service(SERVICE) {
                 Some(service) => {
@@ -428,6 +435,11 @@ impl Harness {
             }
             "unwanted" => self.stop_without_successor(rest),
             "prepare" => self.prepare(),
+            "timeout" => {
+                self.service_state.return_deadlines.values_mut().for_each(|it| *it = self.now)
+            }
+            "load" => self.report_load(rest),
+            "interrupt" => self.interrupt(rest),
             "claim" => self.claim(rest),
             "release" => self.release(rest),
             "has" => self.report_volume(rest),
@@ -457,6 +469,24 @@ impl Harness {
             new && task.desired == TaskState::Ready && is_worker_connected(&states, task)
         };
         self.report_state(selects, TaskState::Ready, false);
+    }
+
+    /// `a 200 80:2:0 full`: a node with 512 MiB has 200 available, this load of the service, and a
+    /// full disk. The last two are optional.
+    fn report_load(&mut self, text: &str) {
+        let words: Vec<&str> = text.split(' ').collect();
+        let service = words.iter().find(|it| it.contains(':')).map(|it| format!("{SERVICE}:{it}"));
+        let is_full = u8::from(words.contains(&"full"));
+        let load = format!("512 {} {is_full} {}", words[1], service.unwrap_or_default());
+        self.loads.push((node_id(words[0]), load.parse().unwrap()));
+    }
+
+    /// `1 a`: node a returns, and the container of task 1 has restarted.
+    fn interrupt(&mut self, text: &str) {
+        let (number, node) = text.split_once(' ').expect("a task and its node");
+        let task = self.numbers.iter().find(|(_, it)| it.to_string() == number);
+        self.service_state.mark_interrupted(*task.expect("a task of that number").0);
+        self.apply_node(node, "ready");
     }
 
     fn set_level(&mut self, feature_level: u32) {
@@ -579,6 +609,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollback, rollout, scale, schedule, update_health,
+    adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
     update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared, volumes_update
 }

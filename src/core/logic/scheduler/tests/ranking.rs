@@ -9,6 +9,7 @@ use crate::base::time::Wall;
 use crate::logic::fixture;
 use crate::logic::scheduler::{FAILURES_MAX, FAILURES_WINDOW, NodeTable, Overlay};
 use crate::logic::store::{Effect, Stored};
+use crate::model::load::NodeLoad;
 use crate::model::node::{Availability, Node};
 use crate::model::task::{Task, TaskState};
 
@@ -173,14 +174,19 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
 }
 
 #[test]
-fn memory_use_only_breaks_ties() {
+fn memory_use_breaks_ties_while_tasks_fit() {
+    let used = |tenths: u32| NodeLoad {
+        total_mib: 10_000,
+        available_mib: 10_000 - 1_000 * tenths,
+        ..NodeLoad::default()
+    };
     let mut nodes = Harness::new(vec![node(1), node(2)], vec![]).nodes();
-    nodes.set_memory(NodeId::new(1), 4);
+    nodes.set_load(NodeId::new(1), used(4));
     assert_eq!(place(&nodes, &[], 1), per_node(&[(2, 1)]));
-    nodes.set_memory(NodeId::new(2), 4);
+    nodes.set_load(NodeId::new(2), used(4));
     assert_eq!(place(&nodes, &[], 1), per_node(&[(1, 1)]));
-    nodes.set_memory(NodeId::new(1), 10);
+    nodes.set_load(NodeId::new(1), used(9));
     assert_eq!(place(&nodes, &[], 2), per_node(&[(1, 1), (2, 1)]), "fewer tasks come first");
-    nodes.set_memory(NodeId::new(1), 0);
+    nodes.set_load(NodeId::new(1), used(0));
     assert_eq!(place(&nodes, &[], 1), per_node(&[(1, 1)]));
 }

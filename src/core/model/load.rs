@@ -1,0 +1,96 @@
+//! A node's memory and disk usage, which it shares by gossip and which is never stored.
+//!
+//! The text has words separated by spaces: the total and the available memory, `1` or `0` for a full
+//! disk, and then `SERVICE:LARGEST:SETTLED:STARTING` for each service. Sizes are in MiB. A reader
+//! ignores the words and fields that a later release appends.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::base::collections::BTreeMap;
+use crate::base::id::ServiceId;
+
+/// Maximum number of services in a load. A node leaves out those with the smallest tasks.
+pub const SERVICES_MAX: usize = 200;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeLoad {
+    pub total_mib: u32,
+    /// The memory that new tasks can use without swapping.
+    pub available_mib: u32,
+    /// The data root has too little space to prepare a task.
+    pub is_disk_full: bool,
+    pub services: BTreeMap<ServiceId, ServiceLoad>,
+}
+
+/// The memory that a service's tasks use on one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServiceLoad {
+    /// That of the largest task; 0 if all are too new to tell.
+    pub largest_mib: u32,
+    /// The number of tasks that have run long enough to have reached their usual size.
+    pub settled: u32,
+    /// What the other tasks use together.
+    pub starting_mib: u32,
+}
+
+impl NodeLoad {
+    /// The memory in use, in tenths of the total.
+    #[must_use]
+    pub fn used_tenths(&self) -> u8 {
+        let used = u64::from(self.total_mib.saturating_sub(self.available_mib));
+        let tenths = (used * 10).checked_div(self.total_mib.into()).unwrap_or(0);
+        u8::try_from(tenths).unwrap_or(10)
+    }
+}
+
+impl fmt::Display for NodeLoad {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.total_mib, self.available_mib, u8::from(self.is_disk_full))?;
+        self.services.iter().try_for_each(|(id, it)| {
+            write!(f, " {id}:{}:{}:{}", it.largest_mib, it.settled, it.starting_mib)
+        })
+    }
+}
+
+/// The text does not begin with three numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvalidLoad;
+
+impl FromStr for NodeLoad {
+    type Err = InvalidLoad;
+
+    fn from_str(text: &str) -> Result<Self, InvalidLoad> {
+        let mut words = text.split(' ');
+        let mut number = || words.next().and_then(|it| it.parse::<u32>().ok()).ok_or(InvalidLoad);
+        let (total_mib, available_mib, is_disk_full) = (number()?, number()?, number()? != 0);
+        let services = words.filter_map(parse_service).take(SERVICES_MAX).collect();
+        Ok(Self { total_mib, available_mib, is_disk_full, services })
+    }
+}
+
+fn parse_service(word: &str) -> Option<(ServiceId, ServiceLoad)> {
+    let mut fields = word.split(':');
+    let id = fields.next()?.parse().ok()?;
+    let mut number = || fields.next()?.parse().ok();
+    Some((id, ServiceLoad { largest_mib: number()?, settled: number()?, starting_mib: number()? }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_is_stable_and_can_be_extended() {
+        let service = ServiceLoad { largest_mib: 80, settled: 2, starting_mib: 5 };
+        let services = [(ServiceId::new(35), service)].into();
+        let load = NodeLoad { total_mib: 1_000, available_mib: 250, is_disk_full: true, services };
+        let text = "1000 250 1 000000000000000000000000z:80:2:5";
+        assert_eq!((load.to_string().as_str(), load.used_tenths()), (text, 7));
+        assert_eq!(format!("{text}:9 later=1").parse(), Ok(load));
+        for text in ["", "1000 250", "1000 -1 0"] {
+            assert_eq!(text.parse::<NodeLoad>(), Err(InvalidLoad), "{text}");
+        }
+        assert_eq!(NodeLoad::default().used_tenths(), 0);
+    }
+}
