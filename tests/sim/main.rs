@@ -36,6 +36,9 @@ const SWARM_SEEDS: u64 = 6;
 /// A seed with rebalancing takes five times as long.
 const REBALANCE_SEEDS: u64 = 2;
 
+/// One seed for each kind of slow disk or link.
+const JITTER_SEEDS: u64 = 4;
+
 type Test = (&'static str, fn() -> Result<(), String>);
 
 const TESTS: &[Test] = &[
@@ -77,6 +80,7 @@ const TESTS: &[Test] = &[
     ("swarm_rotations", || {
         runner::run_seeds("swarm_rotations", SWARM_SEEDS, swarm::run_with_rotations)
     }),
+    ("swarm_jitter", || runner::run_seeds("swarm_jitter", JITTER_SEEDS, swarm::jitter::run)),
     ("swarm_fail_points", swarm::fail_points::run_all),
     ("raft_determinism", || runner::check_determinism("raft_determinism", raft_alone::run)),
     ("raft_alone", || runner::run_seeds("raft_alone", RAFT_SEEDS, raft_alone::run)),
@@ -90,7 +94,7 @@ const TESTS: &[Test] = &[
 const MEASUREMENTS: &[Test] = &[
     ("election_time", raft_alone::election::measure_failover),
     ("election_none", raft_alone::election::no_elections_on_lossy_network),
-    ("election_stall", raft_alone::election::stalled_disk_transfers_leadership_once),
+    ("election_stall", raft_alone::election::stalled_disk_causes_no_election),
 ];
 
 fn main() {

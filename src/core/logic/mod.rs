@@ -22,6 +22,7 @@ mod fixture;
 pub mod floating_ip;
 pub mod image_gc;
 pub mod images;
+pub mod jitter;
 pub mod manager;
 pub mod mesh;
 pub mod node;

@@ -249,6 +249,7 @@ impl EventLoop {
         }
         self.storage.flush(self.node.manager());
         self.rpc.set_fence(self.node.worker().fence());
+        self.rpc.renew_leases_until(self.node.renews_leases_until());
         self.shared
             .set_leaderless(self.node.manager().is_some_and(|it| it.raft().leader().is_none()));
         let known = known_nodes(&self.node);

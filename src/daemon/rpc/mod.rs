@@ -95,6 +95,8 @@ struct Shared {
     awaited_states: calls::local_state::AwaitedStates,
     images: images::ImageState,
     api_socket: PathBuf,
+    /// Later pings get no response, because another leader may have been elected.
+    renews_leases_until: Mutex<Time>,
     /// Each node's last ping since [`Rpc::take_pings`].
     pings: Mutex<BTreeMap<NodeId, (SessionId, Time)>>,
     /// Total size of the reports queued for the event loop.
@@ -192,6 +194,7 @@ impl Rpc {
             stale_images,
             images: images::ImageState::new(fetcher),
             api_socket,
+            renews_leases_until: Mutex::default(),
             pings: Mutex::default(),
             reports: Arc::default(),
             logs_served: AtomicUsize::new(0),
@@ -368,6 +371,11 @@ impl Rpc {
     /// Sets the fence that the next session reports.
     pub(crate) fn set_fence(&self, fence: crate::model::cluster::Fence) {
         self.shared.directory.lock().fence = fence;
+    }
+
+    /// Sets until when the pings of sessions get a response.
+    pub(crate) fn renew_leases_until(&self, until: Time) {
+        *self.shared.renews_leases_until.lock() = until;
     }
 
     /// Sets the hints from gossip.

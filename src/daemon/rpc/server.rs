@@ -204,7 +204,8 @@ async fn session(
     };
     let (mut parts, mut close_reason, permit) =
         (Vec::new(), CloseReason::Silent, QueuePermit::default());
-    let result = call.connection.drive(&outbox_rx, |message| {
+    let renews_leases = || shared.clock.mono() < *shared.renews_leases_until.lock();
+    let result = call.connection.drive_with_pongs_if(&outbox_rx, renews_leases, |message| {
         let event = match message {
             Message::Ping(_) => {
                 let untaken = shared.pings.lock().insert(node, (id, shared.clock.mono()));

@@ -59,9 +59,19 @@ impl Connection {
     /// Runs the call until the connection fails or the outbox is dropped. `on_message` receives every
     /// message, including pings and pongs, since each proves liveness. Pings are sent and answered
     /// here. After sending finishes or fails, the peer's remaining messages are still read.
-    pub(crate) async fn drive(
+    pub(crate) fn drive(
         self,
         drain: &OutboxReceiver,
+        on_message: impl FnMut(Message),
+    ) -> impl Future<Output = Result<(), ConnectionError>> {
+        self.drive_with_pongs_if(drain, || true, on_message)
+    }
+
+    /// Like [`Self::drive`], but responds to a ping only if `may_pong` returns true.
+    pub(crate) async fn drive_with_pongs_if(
+        self,
+        drain: &OutboxReceiver,
+        may_pong: impl Fn() -> bool,
         mut on_message: impl FnMut(Message),
     ) -> Result<(), ConnectionError> {
         let exchange = self.call().map(|(call, peer_side)| (call.exchange(), peer_side));
@@ -88,6 +98,7 @@ impl Connection {
                 };
                 if let Message::Ping(timestamp) = message
                     && sends_pongs
+                    && may_pong()
                     && pongs.try_send(timestamp).is_err()
                 {
                     log::trace!("dropping a pong: the queue is full");

@@ -97,8 +97,8 @@ pub(crate) fn no_elections_on_lossy_network() -> Result<(), String> {
     if extra == 0 { Ok(()) } else { Err(format!("{extra} elections")) }
 }
 
-/// A 5 s disk stall causes no election on a follower, and one leadership transfer on the leader.
-pub(crate) fn stalled_disk_transfers_leadership_once() -> Result<(), String> {
+/// A 5 s disk stall causes no election, on a follower or on the leader.
+pub(crate) fn stalled_disk_causes_no_election() -> Result<(), String> {
     let mut failures = 0;
     for seed in 0..100 {
         for on_leader in [false, true] {
@@ -110,7 +110,7 @@ pub(crate) fn stalled_disk_transfers_leadership_once() -> Result<(), String> {
             world.nodes[node].disk.stalled_until = world.now + Span::from_secs(5);
             world.run_until(world.now + Span::from_secs(10));
             let extra = world.elections() - before;
-            failures += u64::from(extra != u64::from(on_leader));
+            failures += u64::from(extra != 0);
         }
     }
     print_line(&format!("election, 5 s without an fsync: {failures} of 200 runs failed"));

@@ -92,6 +92,9 @@ impl World {
         if !matches!(waiter, Waiter::Relay(_)) {
             self.check_reply(machine, request, &reply);
         }
+        if self.scenario.jitter && !matches!(waiter, Waiter::Manager(..)) {
+            return self.finish_user_command(request, &reply);
+        }
         // Drop only successful responses. A rejected request is not in the log, so a retry could be
         // accepted.
         if self.faults_enabled && reply.is_ok() && self.extra_rng.one_in(20) {

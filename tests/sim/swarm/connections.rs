@@ -54,6 +54,13 @@ struct End {
     received_at: Time,
 }
 
+impl Connection {
+    /// The sending and the receiving host of a message from this side.
+    pub(super) fn hosts(&self, from: Side) -> [usize; 2] {
+        [from, from.peer()].map(|side| self.ends[side as usize].machine)
+    }
+}
+
 impl Side {
     const fn peer(self) -> Self {
         match self {

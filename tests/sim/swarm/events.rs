@@ -22,6 +22,9 @@ use crate::trace::{self, trace};
 
 impl World {
     pub(super) fn handle_event(&mut self, event: Event) {
+        if let Some(until) = self.held_until(&event) {
+            return self.queue.push(until, event);
+        }
         match event {
             Event::Machine(machine, incarnation, machine_event) => {
                 if self.machines[machine].incarnation != incarnation {

@@ -14,6 +14,7 @@ mod events;
 pub(crate) mod fail_points;
 mod files;
 pub(crate) mod groups;
+pub(crate) mod jitter;
 mod joins;
 mod local_state;
 mod machine;
@@ -225,6 +226,7 @@ pub(crate) struct World {
     last_serial: u64,
     data_history: data_history::DataHistory,
     accidents: accidents::Accidents,
+    jitter: jitter::Jitter,
     /// The first task that has started in each run of a scheduled job.
     started_runs: BTreeMap<(skep::base::id::ServiceId, u64), TaskId>,
 }
@@ -253,6 +255,8 @@ struct Scenario {
     store_accident: Option<StoreAccident>,
     /// The only faults are those of [`outages`].
     outages: bool,
+    /// Three managers have slow disks or links, and no other fault.
+    jitter: bool,
 }
 
 /// Runs one seed.
@@ -328,6 +332,8 @@ impl Scenario {
         let workers = usize::try_from(rng.below(4)).unwrap();
         if self.accidents || self.standbys {
             (managers.min(3), workers.max(2))
+        } else if self.jitter {
+            (3, 0)
         } else if self.outages {
             [(1, 1), (1, 2), (3, 0), (3, 1)][workers]
         } else {
@@ -411,6 +417,7 @@ impl World {
             last_serial: 0,
             data_history: data_history::DataHistory::default(),
             accidents: accidents::Accidents::default(),
+            jitter: jitter::Jitter::default(),
             started_runs: BTreeMap::new(),
         };
         world.start();

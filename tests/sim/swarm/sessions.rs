@@ -84,9 +84,12 @@ impl World {
             Message::Report(report) => dio::Input::Report(id, report),
             Message::Describe(description) => dio::Input::Describe(id, description),
             Message::Ping(sent) => {
-                let ack = Message::Leader(LeaderMessage::HeartbeatAck(sent));
-                self.send_on(id.number, Side::Leader, ack);
-                dio::Input::Heartbeat(id, self.machines[leader].clock.now(self.now).mono)
+                let now = self.machines[leader].clock.now(self.now).mono;
+                if now < self.machines[leader].node().renews_leases_until() {
+                    let ack = Message::Leader(LeaderMessage::HeartbeatAck(sent));
+                    self.send_on(id.number, Side::Leader, ack);
+                }
+                dio::Input::Heartbeat(id, now)
             }
             Message::Close(reason) => dio::Input::Closed(id, reason),
             Message::Assignments(_) | Message::Leader(_) | Message::Refused => unreachable!(),

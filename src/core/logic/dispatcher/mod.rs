@@ -61,6 +61,9 @@ pub struct Dispatcher {
     next_heartbeat: Time,
     /// Whether this was the only manager at the last such heartbeat. If so, none is due.
     sole_manager: Option<bool>,
+    /// Whether a quorum followed this leader at the last tick. If not, the fault may be its own
+    /// link, or it may be deposed, so it neither judges nodes nor renews its worker's lease.
+    is_confirmed: bool,
     /// When each node was last asked to renew a stale certificate.
     stale_renewals: BTreeMap<NodeId, Time>,
     /// A write of the leader's own address is in flight.
@@ -86,6 +89,7 @@ impl Dispatcher {
             has_former_managers: !restore::missing_managers(manager.store()).is_empty(),
             next_heartbeat: Time(0),
             sole_manager: None,
+            is_confirmed: true,
             stale_renewals: BTreeMap::new(),
             updating_local_address: false,
             clones: CloneDetector::default(),
@@ -154,8 +158,11 @@ impl Dispatcher {
                 }
             }
             Input::Tick => {
-                self.heartbeat_local_worker(now, cx.manager, out);
-                self.detect_failures(now, cx, out);
+                self.is_confirmed = now < cx.manager.raft().confirmed_until();
+                if self.is_confirmed {
+                    self.heartbeat_local_worker(now, cx.manager, out);
+                    self.detect_failures(now, cx, out);
+                }
                 self.contact_missing_nodes(now, cx.manager, out);
                 self.send_node_states(cx.manager, out);
             }
@@ -169,6 +176,8 @@ impl Dispatcher {
         let probe = self.detector.nodes_to_probe(now).next().map(|_| self.next_probe);
         let announce = self.has_missing_nodes().then_some(self.next_announcement);
         let (detector, task_log) = (self.detector.deadline(now), self.task_log.deadline());
+        let [detector, heartbeat] =
+            [detector, heartbeat].map(|at| at.filter(|_| self.is_confirmed));
         [detector, heartbeat, probe, announce, task_log].into_iter().flatten().min()
     }
 

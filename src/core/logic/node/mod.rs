@@ -329,6 +329,12 @@ impl Node {
         self.manager.as_ref().is_some_and(|it| it.is_leader())
     }
 
+    /// Until when this node may respond to the pings of sessions, which renews the workers' leases.
+    #[must_use]
+    pub fn renews_leases_until(&self) -> Time {
+        self.manager().map_or(Time(0), |it| it.raft().confirmed_until())
+    }
+
     /// Whether the node needs [`Input::Tick`] after a step of the wall clock.
     #[must_use]
     pub fn follows_wall_clock(&self) -> bool {

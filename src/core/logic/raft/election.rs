@@ -66,6 +66,15 @@ impl Raft {
             }
             return;
         }
+        if self.is_saving_vote() {
+            self.election_at = Some(self.election_timeout(now));
+            return;
+        }
+        if matches!(self.role, Role::Candidate { .. }) {
+            // The voters' disks may be slow, so the next campaign waits longer.
+            let waited = self.config.timing.election_max + self.delays.votes.get(now);
+            self.delays.votes.record(now, waited);
+        }
         if !matches!(self.role, Role::PreCandidate { .. }) {
             // Forget the current leader.
             self.become_follower(now, self.term, None, out);
@@ -141,7 +150,7 @@ impl Raft {
     /// Whether the leader lease forbids voting for another candidate (thesis 4.2.3): this member is
     /// the leader, or had contact with it within the minimum election timeout.
     pub(super) fn has_lease(&self, now: Time) -> bool {
-        let fresh = |at: Time| now.since(at) < self.config.timing.election_min;
+        let fresh = |at: Time| now.since(at) < self.election_min(now);
         self.is_leader() || (self.leader.is_some() && self.last_leader_contact.is_some_and(fresh))
     }
 
@@ -167,7 +176,8 @@ impl Raft {
         let local = (self.log.term(durable).unwrap_or(0), durable, self.config.id);
         let is_pre_candidate = matches!(self.role, Role::PreCandidate { .. });
         let yields = !is_pre_candidate || (last.0, last.1, from) > local;
-        let granted = term > self.term && self.is_up_to_date(last) && yields;
+        let granted =
+            term > self.term && self.is_up_to_date(last) && yields && !self.is_saving_vote();
         if granted {
             if is_pre_candidate {
                 self.role = Role::Follower;

@@ -326,7 +326,7 @@ pub struct Config {
     pub in_flight_bytes_max: u64,
 }
 
-/// Protocol intervals and timeouts.
+/// Protocol intervals and timeouts. Slow links and disks add a margin to the election timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Heartbeat interval while a follower is behind or owes a response.
@@ -341,8 +341,6 @@ pub struct Timing {
     pub grant_min: Span,
     /// Maximum of that delay.
     pub grant_max: Span,
-    /// A leader transfers leadership if its disk stalls this long while a quorum makes progress.
-    pub slow_disk: Span,
 }
 
 impl Default for Timing {
@@ -354,7 +352,6 @@ impl Default for Timing {
             election_max: Span::from_millis(800),
             grant_min: Span::from_millis(50),
             grant_max: Span::from_millis(150),
-            slow_disk: Span::from_millis(1_000),
         }
     }
 }

@@ -4,11 +4,13 @@
 //! the long one otherwise. Two more heartbeats follow a lost one before any election timeout
 //! expires.
 
+use super::check_quorum::Confirmation;
+use super::follower::UNDURABLE_BYTES_MAX;
 use super::io::{Body, Output, Payload, ProposeError};
 use super::progress::{Progress, ReplicationMode};
 use super::read::LeaderReads;
 use super::snapshot::OutgoingSnapshot;
-use super::{Raft, Role, quorum};
+use super::{Raft, Role};
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::Time;
@@ -20,6 +22,7 @@ pub(super) struct Leader {
     pub(super) first: u64,
     pub(super) peers: BTreeMap<NodeId, Progress>,
     pub(super) reads: LeaderReads,
+    pub(super) confirmation: Confirmation,
     /// The snapshot being sent to followers.
     pub(super) sending: Option<OutgoingSnapshot>,
     /// Time and commit index of the last heartbeat broadcast.
@@ -72,6 +75,7 @@ impl Raft {
             first: if is_sole_voter { last } else { last + 1 },
             peers: BTreeMap::new(),
             reads: LeaderReads::default(),
+            confirmation: Confirmation::Continuous,
             sending: None,
             last_heartbeat: (now, 0),
             transfer: None,
@@ -81,6 +85,9 @@ impl Raft {
             (Some(self.config.id), None, None);
         self.sync_peers(now);
         if !is_sole_voter {
+            for voter in &self.log.members().voters {
+                self.delays.links.expect(now, (*voter, self.term));
+            }
             self.append(now, Payload::Noop);
         }
         self.announce_role(out);
@@ -89,7 +96,7 @@ impl Raft {
 
     /// A heartbeat is due.
     pub(super) fn tick_leader(&mut self, now: Time, out: &mut Vec<Output>) {
-        let timing = self.config.timing;
+        let election_max = self.election_max(now);
         let Role::Leader(leader) = &self.role else { return };
         if self.heartbeat_deadline(leader).is_none_or(|due| now < due) {
             return;
@@ -97,9 +104,8 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.last_heartbeat = (now, self.commit);
         leader.transfer = leader.transfer.filter(|transfer| now < transfer.until);
-        leader.drop_unused_snapshot(now, timing.election_max);
-        if !quorum::reached(&self.log.members().voters, |voter| self.is_active(now, voter)) {
-            // Check-quorum (thesis 6.2): another member may be leader by now.
+        leader.drop_unused_snapshot(now, election_max);
+        if self.has_lost_quorum(now) {
             return self.become_follower(now, self.term, None, out);
         }
         self.transfer_if_disk_stalled(now);
@@ -123,7 +129,7 @@ impl Raft {
     fn send_heartbeat(&self, leader: &Leader, to: NodeId, out: &mut Vec<Output>) {
         let matched = leader.peers.get(&to).map_or(0, |peer| peer.matched);
         let (commit, last) = (self.commit.min(matched), self.log.last());
-        self.send(to, Body::Heartbeat { commit, last, read: leader.reads.newest() }, out);
+        self.send(to, Body::Heartbeat { commit, last, read: leader.awaited_round() }, out);
     }
 
     /// A follower can be reached (again).
@@ -131,13 +137,17 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.peers.get_mut(&peer) else { return };
         progress.resume();
+        if !progress.has_responded() {
+            // The peer was down, not delayed.
+            self.delays.links.forget((peer, self.term));
+        }
         if let Role::Leader(leader) = &self.role {
             self.send_heartbeat(leader, peer, out);
         }
     }
 
-    /// Whether the member responded within the maximum election timeout. Always true for the leader
-    /// itself.
+    /// Whether the member responded within the fixed election timeout, whatever the jitter. Always
+    /// true for the leader itself.
     #[must_use]
     pub fn is_active(&self, now: Time, member: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
@@ -216,10 +226,11 @@ impl Raft {
         }
     }
 
-    /// Starts a transfer if the local disk is stalled while a quorum makes progress.
+    /// Starts a transfer before the backlog of a hung disk makes this leader refuse proposals. Until
+    /// then the other members commit without that disk.
     fn transfer_if_disk_stalled(&mut self, now: Time) {
-        let is_stuck = self.writes.stalled_for(now) >= self.config.timing.slow_disk
-            && self.commit > self.writes.durable();
+        let is_stuck =
+            self.undurable_bytes() > UNDURABLE_BYTES_MAX / 2 && self.commit > self.writes.durable();
         let last = self.log.last();
         let Some(to) = self.transfer_target(now, None).filter(|_| is_stuck) else { return };
         let timing = self.config.timing;
@@ -231,7 +242,7 @@ impl Raft {
         });
         if leader.transfer.is_none() && now >= leader.next_transfer_at && is_caught_up {
             // Proposals are refused during a transfer, so leave time between attempts.
-            leader.next_transfer_at = until + timing.slow_disk;
+            leader.next_transfer_at = until + timing.election_max;
             leader.transfer = Some(Transfer { to, until });
         }
     }

@@ -21,6 +21,7 @@
 //! **Invariants:** `delivered` <= `commit` <= the last log index. Entries at or below `commit` are
 //! never truncated. A member becomes leader at most once per term.
 
+mod check_quorum;
 pub mod codec;
 mod election;
 mod follower;
@@ -36,6 +37,7 @@ mod replicate;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod writes;
 
 use std::sync::Arc;
@@ -51,6 +53,7 @@ use self::io::{
 };
 use self::leader::Leader;
 use self::log::Log;
+use self::timeouts::Delays;
 use self::writes::Writes;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
@@ -105,6 +108,7 @@ pub struct Raft {
     last_leader_contact: Option<Time>,
     /// The election deadline.
     election_at: Option<Time>,
+    delays: Delays,
     follower: FollowerState,
     truncation: Truncation,
     /// A write is needed.
@@ -144,6 +148,7 @@ impl Raft {
             leader: None,
             last_leader_contact: None,
             election_at: None,
+            delays: Delays::default(),
             follower: FollowerState::default(),
             truncation: truncation.map_or(Truncation::None, |_index| Truncation::Unbounded),
             write_due: false,
@@ -166,13 +171,15 @@ impl Raft {
         if self.retired {
             return;
         }
+        self.update_confirmation(now);
         match input {
             Input::Tick => self.tick(now, out),
             Input::Message { from, message } => self.receive(now, from, message, out),
-            Input::Persisted { ticket } => self.handle_persisted(ticket, out),
+            Input::Persisted { ticket } => self.handle_persisted(now, ticket, out),
             Input::PersistFailed { ticket } => self.handle_persist_failed(now, ticket, out),
             Input::Reachable { peer } => self.handle_reachable(peer, out),
         }
+        self.update_confirmation(now);
         self.flush(now, out);
     }
 
@@ -288,8 +295,13 @@ impl Raft {
     }
 
     /// Handles completion of all writes through `ticket`.
-    fn handle_persisted(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
+    fn handle_persisted(&mut self, now: Time, ticket: Ticket, out: &mut Vec<Output>) {
+        self.delays.votes.record(now, self.writes.stalled_for(now));
+        let was_saving_vote = self.is_saving_vote();
         let done = self.writes.mark_persisted(ticket);
+        if was_saving_vote && !self.is_saving_vote() {
+            self.wait_for_votes(now);
+        }
         if done.truncation_cleared {
             self.truncation = Truncation::None;
         }
@@ -369,10 +381,6 @@ impl Raft {
     /// A uniformly random duration in `min..=max`.
     fn random_span(&mut self, min: Span, max: Span) -> Span {
         Span(min.0.saturating_add(self.rng.below(max.0.saturating_sub(min.0).saturating_add(1))))
-    }
-
-    fn election_timeout(&mut self, now: Time) -> Time {
-        now + self.random_span(self.config.timing.election_min, self.config.timing.election_max)
     }
 
     /// Whether this member is the only voter.

@@ -93,6 +93,10 @@ impl Progress {
         (self.last_response, self.responded) = (now, true);
     }
 
+    pub(super) const fn last_response(&self) -> Time {
+        self.last_response
+    }
+
     /// Time since its last response.
     pub(super) const fn idle_for(&self, now: Time) -> Span {
         now.since(self.last_response)

@@ -4,7 +4,9 @@
 
 use std::collections::VecDeque;
 
+use super::check_quorum::Confirmation;
 use super::io::{Body, Output};
+use super::leader::Leader;
 use super::{Raft, Role, quorum};
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, RequestId};
@@ -33,9 +35,13 @@ pub(super) struct LeaderReads {
 }
 
 impl LeaderReads {
-    /// The round to put in heartbeats; 0 if no read is pending.
-    pub(super) fn newest(&self) -> u64 {
-        if self.waiting.is_empty() { 0 } else { self.round }
+    /// Returns a round whose heartbeats have not been sent yet.
+    pub(super) const fn start_round(&mut self) -> u64 {
+        if !self.is_due {
+            self.round += 1;
+            self.is_due = true;
+        }
+        self.round
     }
 
     /// Queues a read. Returns false at the limit.
@@ -43,12 +49,17 @@ impl LeaderReads {
         if self.waiting.len() >= READS_MAX {
             return false;
         }
-        if !self.is_due {
-            self.round += 1;
-            self.is_due = true;
-        }
-        self.waiting.push_back((reader, self.round));
+        let round = self.start_round();
+        self.waiting.push_back((reader, round));
         true
+    }
+}
+
+impl Leader {
+    /// The round to put in heartbeats; 0 if nothing waits for one.
+    pub(super) fn awaited_round(&self) -> u64 {
+        let is_confirmed = matches!(self.confirmation, Confirmation::Continuous);
+        if self.reads.waiting.is_empty() && is_confirmed { 0 } else { self.reads.round }
     }
 }
 
@@ -66,10 +77,9 @@ impl FollowerReads {
         Self { next: first, waiting: BTreeMap::new() }
     }
 
-    /// When the oldest read times out.
+    /// When the next read times out.
     pub(super) fn due(&self) -> Option<Time> {
-        // All reads have the same timeout, so the first expires first.
-        self.waiting.first_key_value().map(|(_, (_, until))| *until)
+        self.waiting.values().map(|(_, until)| *until).min()
     }
 
     pub(super) fn expire(&mut self, now: Time, out: &mut Vec<Output>) {
@@ -87,14 +97,14 @@ impl Raft {
     /// Starts a read, which yields exactly one [`Output::ReadReady`] or [`Output::ReadFailed`], now
     /// or later. [`Raft::flush`] sends one heartbeat round for all reads since the last flush.
     pub fn read(&mut self, now: Time, request: RequestId, out: &mut Vec<Output>) {
-        let id = self.config.id;
+        let (id, until) = (self.config.id, now + self.election_max(now));
         let is_accepted = match (&mut self.role, self.leader) {
             (Role::Leader(leader), _) => leader.reads.add(Reader::Local(request)),
             (Role::Follower, Some(to)) if to != id && !self.retired => {
                 let reads = &mut self.follower.reads;
                 let has_capacity = reads.waiting.len() < READS_MAX;
                 if has_capacity {
-                    let (number, until) = (reads.next, now + self.config.timing.election_max);
+                    let number = reads.next;
                     reads.next = reads.next.wrapping_add(1);
                     reads.waiting.insert(number, (request, until));
                     self.send(to, Body::Read { id: number }, out);
@@ -144,7 +154,7 @@ impl Raft {
     /// Sends the round of heartbeats that the newest reads wait for.
     pub(super) fn confirm_reads(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &mut self.role else { return };
-        if std::mem::take(&mut leader.reads.is_due) && !leader.reads.waiting.is_empty() {
+        if std::mem::take(&mut leader.reads.is_due) && leader.awaited_round() != 0 {
             self.broadcast_heartbeat(out);
         }
     }

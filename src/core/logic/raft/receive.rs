@@ -17,7 +17,11 @@ impl Raft {
         if self.retired || from == self.config.id || message.term > TERM_MAX {
             return;
         }
-        if !self.check_epoch(from, &message, out) || !self.check_term(now, from, &message, out) {
+        if !self.check_epoch(from, &message, out) {
+            return;
+        }
+        self.record_message(now, from, &message);
+        if !self.check_term(now, from, &message, out) {
             return;
         }
         let Message { epoch: _, term, body } = message;

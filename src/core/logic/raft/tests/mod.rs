@@ -7,6 +7,7 @@ mod compaction;
 mod display;
 mod fuzz;
 mod heartbeats;
+mod jitter;
 mod member;
 mod paper;
 mod script;

@@ -2,6 +2,7 @@
 
 use super::cluster::TestCluster;
 use super::member::id;
+use crate::logic::raft::Raft;
 use crate::logic::raft::io::{Body, Input, Output};
 
 #[test]
@@ -18,6 +19,56 @@ fn leader_with_stalled_disk_bounds_its_backlog() {
     assert_eq!(accepted, 45, "64 MiB, plus the entry that crosses the limit");
     cluster.run("persist 1");
     assert!(propose(&mut cluster));
+}
+
+/// Runs three members for `millis`. Only those in `disks` complete their writes.
+fn run_with_disks(cluster: &mut TestCluster, millis: u64, disks: &[u64]) {
+    for _ in 0..millis / 50 {
+        cluster.run("advance 50");
+        for number in 1..=3 {
+            let now = cluster.now;
+            if cluster
+                .member(number)
+                .raft
+                .as_ref()
+                .and_then(Raft::deadline)
+                .is_some_and(|at| at <= now)
+            {
+                cluster.run(&format!("tick {number}"));
+            }
+        }
+        disks.iter().for_each(|number| cluster.run(&format!("persist {number}")));
+        (0..4).for_each(|_| cluster.run("deliver"));
+    }
+}
+
+#[test]
+fn leader_with_stalled_disk_stays_until_its_backlog_is_large() {
+    let mut cluster = TestCluster::from_commands(&["members 1 2 3", "tick 1", "settle"]);
+    cluster.run("propose 1 a");
+    run_with_disks(&mut cluster, 60_000, &[2, 3]);
+    assert_eq!((cluster.leaders(), cluster.raft(1).commit()), (vec![1], 3));
+    for _ in 0..23 {
+        assert_eq!(cluster.leaders(), [1]);
+        cluster.run("bytes 1 1500000");
+        run_with_disks(&mut cluster, 200, &[2, 3]);
+    }
+    run_with_disks(&mut cluster, 1_000, &[2, 3]);
+    assert!(matches!(cluster.leaders()[..], [2 | 3]), "{:?}", cluster.leaders());
+}
+
+#[test]
+fn votes_that_take_three_seconds_to_sync_elect_a_leader() {
+    for fast_disks in [&[][..], &[2], &[3]] {
+        let mut cluster =
+            TestCluster::from_commands(&["members 1 2 3", "tick 1", "settle", "stop 1"]);
+        for _ in 0..4 {
+            run_with_disks(&mut cluster, 2_950, fast_disks);
+            run_with_disks(&mut cluster, 50, &[2, 3]);
+        }
+        assert_eq!(cluster.leaders().len(), 1, "{fast_disks:?}");
+        assert!(cluster.raft(2).term() <= 5, "{fast_disks:?}: term {}", cluster.raft(2).term());
+    }
 }
 
 #[test]

@@ -1,0 +1,185 @@
+//! Three managers on stalling SD cards or on Wi-Fi keep their leader, and fail no command. Some
+//! minutes after the fault has ended, they replace a dead leader as fast as before it.
+
+use skep::base::collections::{BTreeMap, BTreeSet};
+use skep::base::id::RequestId;
+use skep::base::rng::Rng;
+use skep::base::time::{Span, Time};
+use skep::logic::jitter::WINDOW;
+use skep::logic::manager::io::Command;
+use skep::logic::node::COMMAND_TIMEOUT_SECS;
+use skep::logic::node::io::CommandResult;
+
+use super::commands::Waiter;
+use super::{Event, MachineEvent, Scenario, World};
+use crate::faults::count;
+use crate::net::LAN;
+use crate::runner::{RunOptions, RunStats};
+
+const FAULT_PHASE: Span = Span::from_secs(600);
+const ELECTIONS_MAX: u64 = 2;
+const FAILOVER_MAX: Span = Span::from_secs(1);
+const COMMAND_INTERVAL: Span = Span::from_secs(2);
+const COMMAND_TIMEOUT: Span = Span::from_secs(COMMAND_TIMEOUT_SECS);
+
+/// Disk stalls begin and end at multiples of this.
+const STEP: Span = Span::from_millis(100);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// Each disk stalls again and again for 1 to 3 s, with 0.1 s between.
+    StallingDisks,
+    /// Each host receives its frames at log-normal intervals: median 90 ms, sigma 1.05.
+    PowerSaving,
+    /// Each host's frames are held back for 4 s a minute, in both directions.
+    Scans,
+    /// The same for inbound frames only.
+    InboundScans,
+}
+
+impl Fault {
+    /// One host's stalls, as their starts and ends in order.
+    fn stalls(self, rng: &mut Rng, from: Time) -> Vec<(Time, Time)> {
+        let end = from + FAULT_PHASE;
+        let mut at = match self {
+            Self::StallingDisks | Self::PowerSaving => from,
+            Self::Scans | Self::InboundScans => from + Span::from_millis(rng.below(60_000)),
+        };
+        let mut stalls = Vec::new();
+        while at < end {
+            let (length, pause) = match self {
+                Self::StallingDisks => (Span(STEP.0 * (10 + rng.below(21))), STEP),
+                Self::PowerSaving => (log_normal(rng, Span::from_millis(90), 1.05), Span::ZERO),
+                Self::Scans | Self::InboundScans => (Span::from_secs(4), Span::from_secs(56)),
+            };
+            stalls.push((at, end.min(at + length)));
+            at = at + length + pause;
+        }
+        stalls
+    }
+}
+
+/// Uses the Box-Muller transform.
+fn log_normal(rng: &mut Rng, median: Span, sigma: f64) -> Span {
+    let mut uniform = || (1 + rng.below(1 << 30)) as f64 / f64::from(1 << 30);
+    let normal = (-2.0 * uniform().ln()).sqrt() * (std::f64::consts::TAU * uniform()).cos();
+    Span(1 + (median.0 as f64 * (sigma * normal).exp()) as u64)
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Jitter {
+    fault: Option<Fault>,
+    /// For each host.
+    stalls: Vec<Vec<(Time, Time)>>,
+    /// When each unanswered command was sent. The user never repeats one.
+    pending: BTreeMap<RequestId, Time>,
+}
+
+impl Jitter {
+    fn stalled_until(&self, host: usize, now: Time) -> Option<Time> {
+        let stalls = self.stalls.get(host)?;
+        let (start, end) = *stalls.get(stalls.partition_point(|(_, end)| *end < now))?;
+        (start <= now && now < end).then_some(end)
+    }
+}
+
+/// Runs one seed. Consecutive seeds have different faults.
+pub(crate) fn run(options: &RunOptions) -> RunStats {
+    use Fault::{InboundScans, PowerSaving, Scans, StallingDisks};
+    let fault = [StallingDisks, PowerSaving, Scans, InboundScans][(options.seed % 4) as usize];
+    let options = RunOptions { seed: options.seed, faults: Some(BTreeSet::new()) };
+    let mut world = World::new(&options, Scenario { jitter: true, ..Scenario::default() });
+    world.queue.take_matching(|event| matches!(event, Event::Client(..)));
+    (world.faults_enabled, world.net.quality) = (false, LAN);
+    world.machines.iter_mut().for_each(|it| it.disk.fsync = Span::from_millis(5));
+    world.run_for(Span::from_secs(20));
+    let leader = world.machines[world.leader().expect("a leader")].manager().unwrap();
+    assert_eq!(leader.raft().members().voters.len(), 3, "liveness_managers_join");
+
+    let before = world.counts["elections"];
+    world.run_commands_during(fault);
+    world.run_for(WINDOW + WINDOW + Span::from_secs(1));
+    let elections = world.counts["elections"] - before;
+    assert!(elections <= ELECTIONS_MAX, "liveness_leader_stays: {elections} elections, {fault:?}");
+    count(&mut world.counts, "elections under jitter", elections);
+    assert!(
+        world.jitter.pending.is_empty(),
+        "liveness_commands_succeed: {:?}",
+        world.jitter.pending
+    );
+
+    world.crash(world.leader().expect("a leader"), true, FAULT_PHASE);
+    world.run_for(FAILOVER_MAX);
+    assert!(world.leader().is_some(), "liveness_failover_is_quick_again: {fault:?}");
+    RunStats { span: Span(world.now.0), counts: world.counts }
+}
+
+impl World {
+    fn run_for(&mut self, span: Span) {
+        self.run_until(self.now + span, |_| false);
+    }
+
+    /// The host whose manager has committed an entry as the leader.
+    fn leader(&self) -> Option<usize> {
+        self.machines.iter().position(|it| it.manager().is_some_and(|it| it.is_leader()))
+    }
+
+    fn run_commands_during(&mut self, fault: Fault) {
+        let stalls = self.machines.iter().map(|_| fault.stalls(&mut self.scenario_rng, self.now));
+        (self.jitter.stalls, self.jitter.fault) = (stalls.collect(), Some(fault));
+        for step in 0..FAULT_PHASE.0 / STEP.0 {
+            if fault == Fault::StallingDisks {
+                for (host, machine) in self.machines.iter_mut().enumerate() {
+                    let until = self.jitter.stalled_until(host, self.now);
+                    machine.disk.stalled_until = until.unwrap_or_default();
+                }
+            }
+            if step.is_multiple_of(COMMAND_INTERVAL.0 / STEP.0) {
+                self.send_user_command();
+            }
+            self.run_for(STEP);
+        }
+    }
+
+    /// Sends a read or a write to any manager.
+    fn send_user_command(&mut self) {
+        self.requests += 1;
+        let request = RequestId::new(u128::from(u64::MAX) + self.requests);
+        let command = if self.rng.one_in(2) {
+            Command::Read
+        } else {
+            let payload = self.requests.to_le_bytes().to_vec();
+            Command::SetResource { kind: "test".to_owned(), name: "jitter".to_owned(), payload }
+        };
+        self.jitter.pending.insert(request, self.now);
+        let host = self.rng.below(3) as usize;
+        let event = MachineEvent::Command(request, Box::new(command), Waiter::Client(0));
+        self.schedule_on(host, Span::ZERO, event);
+    }
+
+    pub(super) fn finish_user_command(&mut self, request: RequestId, result: &CommandResult) {
+        let took = self.now.since(self.jitter.pending.remove(&request).expect("a command"));
+        let (fault, error) = (self.jitter.fault, result.as_ref().err());
+        let is_ok = error.is_none() && took < COMMAND_TIMEOUT;
+        assert!(is_ok, "liveness_commands_succeed: {error:?} after {took:?}, {fault:?}");
+    }
+
+    /// When the network releases a message that is due now, if it holds the message back.
+    pub(super) fn held_until(&self, event: &Event) -> Option<Time> {
+        let fault = self.jitter.fault.filter(|it| *it != Fault::StallingDisks)?;
+        let (from, to) = match event {
+            Event::Peer(to, _, from, _) => (self.machine_index(*from), *to),
+            Event::Stream(number, side) => {
+                let [from, to] = self.connections.get(number)?.hosts(*side);
+                (Some(from), to)
+            }
+            Event::Machine(to, _, MachineEvent::Command(_, _, Waiter::Manager(_, (from, _)))) => {
+                (Some(*from), *to)
+            }
+            Event::Machine(to, _, MachineEvent::ForwardEnded(_, Some(_))) => (self.leader(), *to),
+            _ => return None,
+        };
+        let hosts = [Some(to), from.filter(|_| fault == Fault::Scans)];
+        hosts.into_iter().filter_map(|host| self.jitter.stalled_until(host?, self.now)).max()
+    }
+}
