@@ -6,6 +6,7 @@
 //! - After [`MISSED_PROBES_MAX`] probes without a response, or a release, it becomes a
 //!   **candidate** and broadcasts [`CLAIMS`] claims. It returns to standby on a response, or on a
 //!   claim with a lower rank. Timeouts count probes, so a stalled standby does not take over.
+//!   Late responses raise the number of probes for some minutes ([`crate::logic::jitter`]).
 //! - The **holder** adds the address with a short lifetime, renews it and announces it.
 //!
 //! If two holders receive each other's announcements, the lower rank keeps the address. A standby
@@ -16,6 +17,7 @@
 //! disconnected node keeps the old setting until it reaches the leader.
 
 use crate::base::time::{Span, Time};
+use crate::logic::jitter::Gaps;
 use crate::model::floating_ip::Mac;
 use crate::model::protocol::arp::{BROADCAST, Kind, Packet, Rank};
 
@@ -24,8 +26,9 @@ mod tests;
 
 const PROBE_INTERVAL: Span = Span::from_millis(200);
 
-/// A standby becomes a candidate after this many consecutive probes without a response.
-const MISSED_PROBES_MAX: u8 = 5;
+/// A standby becomes a candidate after this many consecutive probes without a response, if the
+/// link has no jitter.
+const MISSED_PROBES_MAX: u64 = 5;
 
 const CLAIM_INTERVAL: Span = Span::from_millis(100);
 const CLAIMS: u8 = 4;
@@ -75,7 +78,7 @@ enum State {
     Standby {
         /// Where probes go: the holder, or [`BROADCAST`] if it is unknown.
         holder: Mac,
-        missed: u8,
+        missed: u64,
         /// Since when the holder has had a higher penalty than this node.
         degraded_since: Option<Time>,
     },
@@ -104,6 +107,8 @@ pub struct Election {
     state: State,
     next_tick: Time,
     unknown_host: Option<UnknownHost>,
+    /// The gaps between the responses of each holder that this node has probed.
+    gaps: Gaps<Mac>,
 }
 
 impl State {
@@ -118,9 +123,9 @@ impl State {
 
 impl Election {
     /// `has_address` is true if a previous proxy left the address on the interface.
-    pub const fn new(now: Time, rank: Rank, has_address: bool) -> Self {
+    pub fn new(now: Time, rank: Rank, has_address: bool) -> Self {
         let state = if has_address { State::holder(now) } else { State::standby(BROADCAST) };
-        Self { rank, state, next_tick: now, unknown_host: None }
+        Self { rank, state, next_tick: now, unknown_host: None, gaps: Gaps::default() }
     }
 
     pub const fn set_rank(&mut self, rank: Rank) {
@@ -152,10 +157,7 @@ impl Election {
         }
         match input {
             Input::Tick if now >= self.next_tick => self.tick(now, out),
-            Input::Received(Packet { from, message: None }) => self.on_ordinary_arp(now, from),
-            Input::Received(Packet { from, message: Some((kind, rank)) }) => {
-                self.on_message(now, from, kind, rank, out);
-            }
+            Input::Received(packet) => self.receive(now, packet, out),
             Input::Stop if matches!(self.state, State::Holder { .. }) => {
                 self.resign(now, BROADCAST, out);
                 out.push(Output::Send { to: BROADCAST, kind: Kind::Release });
@@ -167,8 +169,9 @@ impl Election {
     fn tick(&mut self, now: Time, out: &mut Vec<Output>) {
         self.unknown_host.take_if(|host| now.since(host.last_seen) >= CONFLICT_TIMEOUT);
         let broadcast = |kind| Output::Send { to: BROADCAST, kind };
+        let missed_max = MISSED_PROBES_MAX + self.gaps.margin(now).0 / PROBE_INTERVAL.0;
         match &mut self.state {
-            State::Standby { missed: MISSED_PROBES_MAX.., .. } => {
+            State::Standby { missed, .. } if *missed >= missed_max => {
                 self.enter(now, State::Candidate { claims: 0 });
             }
             State::Standby { holder, missed, .. } => {
@@ -199,6 +202,24 @@ impl Election {
                     if *announcements_left > 0 { PROBE_INTERVAL } else { RENEW_INTERVAL };
                 self.next_tick = now + interval;
             }
+        }
+    }
+
+    fn receive(&mut self, now: Time, Packet { from, message }: Packet, out: &mut Vec<Output>) {
+        match message {
+            None => self.on_ordinary_arp(now, from),
+            Some((kind, rank)) => self.on_message(now, from, kind, rank, out),
+        }
+        match message {
+            None | Some((Kind::Announce, _)) => {
+                self.gaps.received(now, from);
+                if matches!(self.state, State::Standby { holder, .. } if holder == from) {
+                    self.gaps.expect(now, from);
+                }
+            }
+            // The sender has given up the address, or has restarted without it.
+            Some((Kind::Release | Kind::Claim, _)) => _ = self.gaps.forget(from),
+            Some((Kind::Probe, _)) => {}
         }
     }
 

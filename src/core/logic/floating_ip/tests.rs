@@ -1,14 +1,16 @@
-//! Runs the election on a simulated LAN with seeded packet loss.
+//! Runs the election on a simulated LAN with seeded packet loss and jitter.
 
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 
 use super::*;
 use crate::base::rng::Rng;
+use crate::logic::jitter::WINDOW;
 
 const STEP: Span = Span::from_millis(10);
 const FOREIGN: Mac = [9; 6];
 const SEEDS: u64 = 50;
+const JITTER_SEEDS: u64 = 10;
 
 struct Host {
     /// `None` while the proxy is dead.
@@ -19,6 +21,8 @@ struct Host {
     /// Hosts exchange packets only within one partition.
     partition: u8,
     is_stalled: bool,
+    /// Packets for this host wait until then.
+    asleep_until: Time,
 }
 
 struct Lan {
@@ -26,6 +30,8 @@ struct Lan {
     now: Time,
     rng: Rng,
     loss_percent: u64,
+    /// Hosts receive their packets at log-normal intervals: median 90 ms, sigma 1.05.
+    saves_power: bool,
     has_foreign_host: bool,
     /// Recipients and their packets.
     in_flight: VecDeque<(usize, Packet)>,
@@ -39,6 +45,14 @@ fn mac(n: usize) -> Mac {
     [2, 0, 0, 0, 0, u8::try_from(n).unwrap()]
 }
 
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is under a day")]
+fn sleep_interval(rng: &mut Rng) -> Span {
+    // The sum of twelve uniform numbers is close to normal.
+    let sum: u64 = (0..12).map(|_| rng.below(1_001)).sum();
+    let normal = f64::from(u32::try_from(sum).unwrap()) / 1_000.0 - 6.0;
+    Span((90_000.0 * (1.05 * normal).exp()) as u64)
+}
+
 impl Lan {
     /// Starts three hosts at random times, and waits until one is the holder.
     fn new(seed: u64) -> Self {
@@ -48,12 +62,14 @@ impl Lan {
             address_expiry: Time(0),
             partition: 0,
             is_stalled: false,
+            asleep_until: Time(0),
         };
         let mut lan = Self {
             hosts: (0..3).map(host).collect(),
             now: Time(0),
             rng: Rng::new(seed),
             loss_percent: 0,
+            saves_power: false,
             has_foreign_host: false,
             in_flight: VecDeque::new(),
             acquisitions: 0,
@@ -106,10 +122,29 @@ impl Lan {
         while self.now < end {
             self.now = self.now + STEP;
             for (n, packet) in std::mem::take(&mut self.in_flight) {
-                self.step(n, Input::Received(packet));
+                if self.now < self.hosts[n].asleep_until {
+                    self.in_flight.push_back((n, packet));
+                } else {
+                    self.receive(n, packet);
+                }
+            }
+            for host in &mut self.hosts {
+                if self.saves_power && self.now >= host.asleep_until {
+                    host.asleep_until = self.now + sleep_interval(&mut self.rng);
+                }
             }
             (0..self.hosts.len()).for_each(|n| self.step(n, Input::Tick));
         }
+    }
+
+    /// The kernel responds to a request for its address, even if the proxy does not.
+    fn receive(&mut self, n: usize, packet: Packet) {
+        let is_request = packet.message.is_some_and(|(kind, _)| kind != Kind::Announce);
+        if is_request && self.has_address(n) && !self.is_lost() {
+            let response = Packet { from: mac(n), message: None };
+            self.in_flight.push_back((packet.from[5].into(), response));
+        }
+        self.step(n, Input::Received(packet));
     }
 
     fn step(&mut self, n: usize, input: Input) {
@@ -142,9 +177,6 @@ impl Lan {
             let is_reachable = n != from && self.hosts[n].partition == self.hosts[from].partition;
             if !is_reachable || ![BROADCAST, mac(n)].contains(&to) || self.is_lost() {
                 continue;
-            }
-            if is_request && self.has_address(n) && !self.is_lost() {
-                self.in_flight.push_back((from, Packet { from: mac(n), message: None }));
             }
             let message = Some((kind, self.rank(from)));
             self.in_flight.push_back((n, Packet { from: mac(from), message }));
@@ -196,6 +228,47 @@ fn ten_percent_packet_loss_does_not_move_the_address() {
         assert_eq!((lan.holder(), lan.acquisitions), (holder, 1));
         assert_eq!(lan.conflicts(), [None; 3]);
     });
+}
+
+/// Lets the jitter expire, and checks that a takeover is as quick as without it.
+fn assert_quick_takeover_later(lan: &mut Lan) {
+    lan.run(2 * WINDOW.0 / 1_000 + 10_000);
+    let old = lan.holder();
+    lan.power_off(old);
+    lan.run(1_700);
+    assert_ne!(lan.holder(), old);
+}
+
+#[test]
+fn power_saving_does_not_move_the_address() {
+    for seed in 0..JITTER_SEEDS {
+        let mut lan = Lan::new(seed);
+        let holder = lan.holder();
+        lan.saves_power = true;
+        lan.run(600_000);
+        assert_eq!((lan.holder(), lan.acquisitions), (holder, 1), "seed {seed}");
+        lan.saves_power = false;
+        assert_quick_takeover_later(&mut lan);
+    }
+}
+
+#[test]
+fn only_the_first_scans_move_the_address() {
+    for seed in 0..JITTER_SEEDS {
+        let mut lan = Lan::new(seed);
+        let scan_for_minutes = |lan: &mut Lan, minutes: u64| {
+            for turn in seed..seed + 3 * minutes {
+                let host = usize::try_from(turn % 3).unwrap();
+                lan.hosts[host].asleep_until = lan.now + Span::from_secs(4);
+                lan.run(20_000);
+            }
+        };
+        scan_for_minutes(&mut lan, 2);
+        let before = (lan.holder(), lan.acquisitions);
+        scan_for_minutes(&mut lan, 8);
+        assert_eq!((lan.holder(), lan.acquisitions), before, "seed {seed}");
+        assert_quick_takeover_later(&mut lan);
+    }
 }
 
 #[test]
