@@ -58,7 +58,7 @@ fn jitter_delays_check_quorum_but_not_the_end_of_the_confirmation() {
     assert!(is_confirmed(&mut cluster));
     run(&mut cluster, "advance 1");
     assert!(!is_confirmed(&mut cluster));
-    run(&mut cluster, "advance 1000,tick 1,lose");
+    run(&mut cluster, "advance 900,tick 1,lose");
     assert_eq!(cluster.leaders(), [1]);
     run(&mut cluster, "advance 1000,tick 1");
     assert_eq!(cluster.leaders(), [0; 0]);
