@@ -422,11 +422,7 @@ fn a_full_disk_refuses_writes_and_recovers() {
     node.kill_daemon();
     node.start_daemon();
     assert_eq!(pids(&node, "web"), before, "a daemon starts on a full disk");
-    // A write that frees space succeeds, unless it is batched with the node's own writes.
-    node.wait("a service can be removed", || {
-        let output = node.skep(&["service", "rm", "spare"]);
-        (output.code == 0).then_some(())
-    });
+    node.ok(&["service", "rm", "spare"]);
     node.wait("its task is gone", || {
         let all = node.api("/tasks");
         let of_spare = |task: &serde_json::Value| task["ServiceID"] == spare;

@@ -81,6 +81,9 @@ const TESTS: &[Test] = &[
         runner::run_seeds("swarm_rotations", SWARM_SEEDS, swarm::run_with_rotations)
     }),
     ("swarm_jitter", || runner::run_seeds("swarm_jitter", JITTER_SEEDS, swarm::jitter::run)),
+    ("swarm_slow_election", || {
+        runner::run_seeds("swarm_slow_election", SWARM_SEEDS, swarm::jitter::run_slow_election)
+    }),
     ("swarm_fail_points", swarm::fail_points::run_all),
     ("raft_determinism", || runner::check_determinism("raft_determinism", raft_alone::run)),
     ("raft_alone", || runner::run_seeds("raft_alone", RAFT_SEEDS, raft_alone::run)),

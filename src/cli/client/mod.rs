@@ -5,6 +5,7 @@
 //! [`BODY_BYTES_MAX`] and [`RESPONSE_TIMEOUT_SECS`]; streams have no timeout.
 
 pub(crate) mod data;
+mod leader_wait;
 pub(crate) mod nodes;
 pub mod query;
 mod ssh;
@@ -22,6 +23,8 @@ use serde::Serialize;
 use ureq_proto::http::request::Builder;
 use ureq_proto::http::{HeaderMap, Request};
 
+use self::leader_wait::LeaderWait;
+pub(crate) use self::leader_wait::is_leaderless;
 use self::ssh::Ssh;
 use self::ssh_target::SshTarget;
 use super::error::CliError;
@@ -54,6 +57,7 @@ pub struct Client {
     registry_auth: Option<String>,
     /// The path prefix that forwards requests to another node; empty for the daemon's own node.
     node_prefix: String,
+    leader_wait: Arc<LeaderWait>,
 }
 
 /// How a client reaches its daemon.
@@ -118,6 +122,7 @@ impl Client {
             transport: Transport::parse(host)?,
             registry_auth: None,
             node_prefix: String::new(),
+            leader_wait: Arc::default(),
         })
     }
 
@@ -163,7 +168,7 @@ impl Client {
 
     /// The JSON text at a path, as the daemon sent it.
     pub(crate) fn get_text(&self, path: &str) -> Result<String, CliError> {
-        self.send("GET", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.request("GET", path, None)
     }
 
     /// Like [`Self::get`], but fails once the daemon has been silent for `timeout_secs`.
@@ -195,8 +200,7 @@ impl Client {
     /// Posts JSON and returns the response text.
     pub(crate) fn post(&self, path: &str, body: &impl Serialize) -> Result<String, CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;
-        let payload = Payload::Json(json);
-        self.send("POST", &self.target(path), payload, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.request("POST", path, Some(&json))
     }
 
     /// Posts JSON and decodes the response.
@@ -210,7 +214,7 @@ impl Client {
 
     /// Posts an empty body and returns the response text.
     pub(crate) fn post_empty(&self, path: &str) -> Result<String, CliError> {
-        self.send("POST", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.request("POST", path, None)
     }
 
     /// Posts an empty body and decodes the response, with the timeout of [`Self::get_within`].
@@ -225,7 +229,7 @@ impl Client {
 
     /// Sends a `DELETE` and returns the response text.
     pub(crate) fn delete(&self, path: &str) -> Result<String, CliError> {
-        self.send("DELETE", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.request("DELETE", path, None)
     }
 
     /// Sends a request and returns the response for streaming.
@@ -253,6 +257,14 @@ impl Client {
         let head = Request::builder().header("connection", "Upgrade").header("upgrade", "tcp");
         let response = exchange(socket, "POST", &target, head, Payload::Json(json))?;
         Ok((writer, response.error_for_status()?.body))
+    }
+
+    /// Returns the response text. Waits for a leader that was lost during this command.
+    fn request(&self, method: &str, path: &str, json: Option<&[u8]>) -> Result<String, CliError> {
+        self.leader_wait.retry(path, &|| {
+            let payload = json.map_or(Payload::None, |json| Payload::Json(json.to_vec()));
+            self.send(method, &self.target(path), payload, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        })
     }
 
     fn send(

@@ -67,6 +67,9 @@ impl Callers {
             (CommandError::NotLeader { leader: None }, Some(manager)) => {
                 RequestError::NoQuorum(format!("{error} {}", advice(manager)))
             }
+            (CommandError::Unavailable, Some(manager)) if manager.raft().leader().is_none() => {
+                RequestError::NoQuorum(format!("{error}. {}", advice(manager)))
+            }
             _ => RequestError::Refused(error),
         };
         match self.waiting.remove(&request) {
@@ -98,21 +101,22 @@ pub(crate) fn forward(
         &ForwardedCommand { request, command },
         level.unwrap_or(cluster_level(manager)),
     );
+    let not_sent = CommandError::NotLeader { leader: None };
     let error = match encoded.map(|bytes| rpc.forward(request, leader, bytes)) {
         Ok(true) => return None,
-        Ok(false) => None,
+        Ok(false) => not_sent,
         // Without a session the leader's level is unknown.
-        Err(CodecError::Wire(WireError::Level { .. })) if level.is_none() => None,
+        Err(CodecError::Wire(WireError::Level { .. })) if level.is_none() => not_sent,
         Err(CodecError::Wire(WireError::Level { needed, .. })) => {
-            Some(CommandError::Precondition(format!(
+            CommandError::Precondition(format!(
                 "this change needs feature level {needed}: upgrade skep on manager {}, then run \
                  'skep upgrade --finalize'",
                 manager.node_name(leader)
-            )))
+            ))
         }
-        Err(err) => Some(CommandError::Invalid(error_chain::format(&err))),
+        Err(err) => CommandError::Invalid(error_chain::format(&err)),
     };
-    Some(Input::ForwardEnded(request, error.map(Err)))
+    Some(Input::ForwardEnded(request, Some(Err(error))))
 }
 
 /// Decodes the leader's response to a forwarded command.

@@ -1,8 +1,11 @@
 //! Tests membership: quorum protection, removed and cloned nodes, and node labels.
 
+use std::fs::File;
+use std::process::Stdio;
+
 use super::history::scan_live_tasks;
 use super::{Cluster, address, task_nodes};
-use crate::node::run_checked;
+use crate::node::{SKEP, run_checked};
 
 #[test]
 fn commands_cannot_break_quorum() {
@@ -68,6 +71,39 @@ fn manager_without_a_leader_reports_local_info() {
     for line in ["  Is Manager: true", "  Node Address: 10.9.0.1", " OSType: linux"] {
         assert!(info.contains(line), "{line} is missing in\n{info}");
     }
+}
+
+#[test]
+fn a_waiting_command_outlasts_a_loss_of_the_quorum() {
+    let mut cluster = Cluster::swarm(&["manager"]);
+    let first = &cluster.nodes[0];
+    first.wait("two voters", || first.ok(&["node", "ls"]).contains("Reachable").then_some(()));
+    let stderr = first.dir.join("create.err");
+    let mut create = first.command(SKEP);
+    create.args([
+        "service",
+        "create",
+        "--name",
+        "web",
+        "--constraint",
+        "node.labels.ready==1",
+        "skep/hello",
+    ]);
+    create.stdout(Stdio::null()).stderr(File::create(&stderr).expect("a file"));
+    let mut create = create.spawn().expect("skep");
+    first.wait("the service exists", || first.ok(&["service", "ls"]).contains("web").then_some(()));
+    let id = cluster.id(0);
+
+    cluster.nodes[1].kill_daemon();
+    let first = &cluster.nodes[0];
+    let output = first.fails(&["service", "ls"]);
+    assert!(output.err.contains("does not have a leader"), "a new command fails: {output:?}");
+    let read_stderr = || std::fs::read_to_string(&stderr).expect("a file");
+    first.wait("the command waits", || read_stderr().contains("waiting up to").then_some(()));
+
+    cluster.nodes[1].start_daemon();
+    cluster.nodes[0].ok(&["node", "update", "--label-add", "ready=1", &id]);
+    assert!(create.wait().expect("skep").success(), "{}", read_stderr());
 }
 
 #[test]

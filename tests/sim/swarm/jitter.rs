@@ -7,8 +7,8 @@ use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};
 use skep::logic::jitter::WINDOW;
 use skep::logic::manager::io::Command;
-use skep::logic::node::COMMAND_TIMEOUT_SECS;
 use skep::logic::node::io::CommandResult;
+use skep::logic::node::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 
 use super::commands::Waiter;
 use super::{Event, MachineEvent, Scenario, World};
@@ -87,19 +87,11 @@ impl Jitter {
 pub(crate) fn run(options: &RunOptions) -> RunStats {
     use Fault::{InboundScans, PowerSaving, Scans, StallingDisks};
     let fault = [StallingDisks, PowerSaving, Scans, InboundScans][(options.seed % 4) as usize];
-    let options = RunOptions { seed: options.seed, faults: Some(BTreeSet::new()) };
-    let mut world = World::new(&options, Scenario { jitter: true, ..Scenario::default() });
-    world.queue.take_matching(|event| matches!(event, Event::Client(..)));
-    (world.faults_enabled, world.net.quality) = (false, LAN);
-    world.machines.iter_mut().for_each(|it| it.disk.fsync = Span::from_millis(5));
-    world.run_for(Span::from_secs(20));
-    let leader = world.machines[world.leader().expect("a leader")].manager().unwrap();
-    assert_eq!(leader.raft().members().voters.len(), 3, "liveness_managers_join");
-
-    let before = world.counts["elections"];
+    let mut world = World::with_three_managers(options.seed);
+    world.counts.insert("elections", 0);
     world.run_commands_during(fault);
     world.run_for(WINDOW + WINDOW + Span::from_secs(1));
-    let elections = world.counts["elections"] - before;
+    let elections = world.counts["elections"];
     assert!(elections <= ELECTIONS_MAX, "liveness_leader_stays: {elections} elections, {fault:?}");
     count(&mut world.counts, "elections under jitter", elections);
     assert!(
@@ -114,7 +106,41 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     RunStats { span: Span(world.now.0), counts: world.counts }
 }
 
+/// The leader dies while the other disks stall for longer than a command waits without a quorum.
+pub(crate) fn run_slow_election(options: &RunOptions) -> RunStats {
+    let mut world = World::with_three_managers(options.seed);
+    let leader = world.leader().expect("a leader");
+    world.crash(leader, true, FAULT_PHASE);
+    let until = world.now + LEADERLESS_TIMEOUT + LEADERLESS_TIMEOUT;
+    world.machines.iter_mut().for_each(|it| it.disk.stalled_until = until);
+    world.run_for(Span::from_secs(1));
+    for host in [1, 2, 1, 2, 1, 2].map(|offset| (leader + offset) % 3) {
+        world.send_user_command(host);
+    }
+    world.run_for(LEADERLESS_TIMEOUT + Span::from_secs(2));
+    assert!(world.leader().is_none(), "invariant_votes_are_durable");
+    world.run_for(COMMAND_TIMEOUT);
+    assert!(
+        world.jitter.pending.is_empty(),
+        "liveness_commands_succeed: {:?}",
+        world.jitter.pending
+    );
+    RunStats { span: Span(world.now.0), counts: world.counts }
+}
+
 impl World {
+    fn with_three_managers(seed: u64) -> Self {
+        let options = RunOptions { seed, faults: Some(BTreeSet::new()) };
+        let mut world = Self::new(&options, Scenario { jitter: true, ..Scenario::default() });
+        world.queue.take_matching(|event| matches!(event, Event::Client(..)));
+        (world.faults_enabled, world.net.quality) = (false, LAN);
+        world.machines.iter_mut().for_each(|it| it.disk.fsync = Span::from_millis(5));
+        world.run_for(Span::from_secs(20));
+        let leader = world.machines[world.leader().expect("a leader")].manager().unwrap();
+        assert_eq!(leader.raft().members().voters.len(), 3, "liveness_managers_join");
+        world
+    }
+
     fn run_for(&mut self, span: Span) {
         self.run_until(self.now + span, |_| false);
     }
@@ -135,14 +161,15 @@ impl World {
                 }
             }
             if step.is_multiple_of(COMMAND_INTERVAL.0 / STEP.0) {
-                self.send_user_command();
+                let host = self.rng.below(3) as usize;
+                self.send_user_command(host);
             }
             self.run_for(STEP);
         }
     }
 
-    /// Sends a read or a write to any manager.
-    fn send_user_command(&mut self) {
+    /// Sends a read or a write to a manager.
+    fn send_user_command(&mut self, host: usize) {
         self.requests += 1;
         let request = RequestId::new(u128::from(u64::MAX) + self.requests);
         let command = if self.rng.one_in(2) {
@@ -152,7 +179,6 @@ impl World {
             Command::SetResource { kind: "test".to_owned(), name: "jitter".to_owned(), payload }
         };
         self.jitter.pending.insert(request, self.now);
-        let host = self.rng.below(3) as usize;
         let event = MachineEvent::Command(request, Box::new(command), Waiter::Client(0));
         self.schedule_on(host, Span::ZERO, event);
     }

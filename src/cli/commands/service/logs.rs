@@ -10,7 +10,7 @@ use crate::base::collections::BTreeMap;
 use crate::base::duration::parse_duration;
 use crate::base::escape;
 use crate::cli::args::service::Logs;
-use crate::cli::client::{Client, Payload, encode};
+use crate::cli::client::{Client, Payload, encode, is_leaderless};
 use crate::cli::commands::tasks::{LOCAL_PATH, NameResolver};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
@@ -21,9 +21,6 @@ use crate::model::compose_labels::CONTAINER_NAME;
 use crate::model::engine::service::Service;
 use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
 use crate::model::engine::task::{LocalTasks, Task};
-
-/// Part of Docker's error for a cluster without a quorum.
-const NO_LEADER: &str = "The swarm does not have a leader";
 
 /// Streams the logs of a service or of one task.
 pub(crate) fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
@@ -50,7 +47,7 @@ pub(crate) fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
             (format!("/tasks/{}", encode(&task.id)), tty, 1)
         }
         // Without a quorum, the daemon still serves the logs of its own node's tasks.
-        Err(error) if error.to_string().contains(NO_LEADER) => {
+        Err(error) if is_leaderless(&error) => {
             local = true;
             find_local(&ctx.client.get(LOCAL_PATH)?, target).ok_or(error)?
         }

@@ -60,7 +60,7 @@ pub enum Input {
         request: RequestId,
         command: Command,
     },
-    /// The result of [`Output::Forward`]. `None` if the leader was unreachable.
+    /// The result of [`Output::Forward`]. `None` if the leader did not respond.
     ForwardEnded(RequestId, Option<CommandResult>),
     /// Answered with [`Output::JoinEnded`].
     Join(Box<Candidate>, Availability),

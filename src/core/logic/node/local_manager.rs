@@ -88,7 +88,7 @@ impl LocalManager {
             Input::Standby(input) => self.step_standbys(input, cx),
             Input::Move(input) => self.step_moves(input, cx),
             Input::Command(request, command) => {
-                let waiter = Waiter::User { command: Box::new(command.clone()), since: now };
+                let waiter = Waiter::user(now, command.clone());
                 self.submit(request, command, waiter, cx);
             }
             Input::Forwarded { from, request, command } => {
@@ -101,10 +101,12 @@ impl LocalManager {
                 }
             }
             // The other manager's leader hint is ignored.
-            Input::ForwardEnded(request, None | Some(Err(CommandError::NotLeader { .. }))) => {
+            Input::ForwardEnded(request, Some(Err(CommandError::NotLeader { .. }))) => {
                 self.complete(request, Err(CommandError::NotLeader { leader: None }), cx);
             }
-            Input::ForwardEnded(request, Some(result)) => self.complete(request, result, cx),
+            Input::ForwardEnded(request, result) => {
+                self.complete(request, result.unwrap_or(Err(CommandError::Unavailable)), cx);
+            }
             Input::Join(candidate, availability) => self.admit(*candidate, availability, cx),
             Input::Withdrawn(node) if self.is_leader() => {
                 for command in admission::withdraw(self.state.store(), node) {

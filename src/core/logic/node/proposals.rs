@@ -2,7 +2,7 @@
 //!
 //! A user's command that this manager cannot execute is forwarded to the leader under the same
 //! request id, and is retried while there is no leader. A leader change therefore causes a delay
-//! and not an error.
+//! and not an error. A command fails early only if the quorum is lost and no leader has received it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub const BUSY: &str = "the daemon is busy: too many pending requests, try again
 /// How long a caller waits for the result of a command.
 pub const COMMAND_TIMEOUT_SECS: u64 = 30;
 
-/// How long a command is retried without a leader. Longer than an election takes.
+/// How long a command is retried without a leader, if this manager does not hear from a quorum.
 pub const LEADERLESS_TIMEOUT: Span = Span::from_secs(6);
 
 /// Maximum number of pending commands. Further ones from users and managers are refused as busy.
@@ -34,6 +34,10 @@ const RETRY_DELAY: Span = Span::from_millis(200);
 
 /// How long a command is retried in total.
 const RETRY_TIMEOUT: Span = Span::from_secs(COMMAND_TIMEOUT_SECS - 2);
+
+/// How often a removal is retried on a full disk. It may use the log's reserve, but not in one batch
+/// with the manager's other writes, which pause after the failure.
+const REMOVAL_RETRIES: u8 = 3;
 
 /// Why the node itself has proposed a command. It selects the component that gets the result.
 #[derive(Clone, Copy, Debug)]
@@ -54,13 +58,30 @@ pub(super) enum Purpose {
 #[derive(Debug)]
 pub(super) enum Waiter {
     /// A user of this node.
-    User {
-        command: Box<Command>,
-        since: Time,
-    },
+    User(Box<UserCommand>),
     /// Another manager that forwarded a user's command.
     Manager,
     Node(Purpose),
+}
+
+#[derive(Debug)]
+pub(super) struct UserCommand {
+    command: Command,
+    since: Time,
+    /// A leader may have received an earlier attempt.
+    may_be_applied: bool,
+    storage_errors: u8,
+}
+
+impl Waiter {
+    pub(super) fn user(now: Time, command: Command) -> Self {
+        Self::User(Box::new(UserCommand {
+            command,
+            since: now,
+            may_be_applied: false,
+            storage_errors: 0,
+        }))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -103,7 +124,7 @@ impl Proposals {
         manager: &Manager,
         cx: &mut Context<'_>,
     ) -> Option<(Purpose, CommandResult)> {
-        if result.as_ref().is_err_and(|error| self.forward_or_retry(request, error, manager, cx)) {
+        if result.as_mut().is_err_and(|error| self.forward_or_retry(request, error, manager, cx)) {
             return None;
         }
         if let Waiter::Node(purpose) = self.pending.remove(&request)? {
@@ -127,42 +148,70 @@ impl Proposals {
     /// Resubmits the commands whose retry is due.
     pub(super) fn retry(&mut self, now: Time, inputs: &mut VecDeque<Input>) {
         while let Some((_, request)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
-            if let Some(Waiter::User { command, .. }) = self.pending.get(&request) {
-                inputs.push_back(Input::Command { request, command: command.as_ref().clone() });
+            if let Some(Waiter::User(user)) = self.pending.get(&request) {
+                inputs.push_back(Input::Command { request, command: user.command.clone() });
             }
         }
     }
 
-    /// Forwards a user's command to the leader or schedules a retry. False if `error` is final.
+    /// Forwards a user's command to the leader or schedules a retry. Otherwise returns false, and
+    /// leaves the final error in `error`.
     fn forward_or_retry(
         &mut self,
         request: RequestId,
-        error: &CommandError,
+        error: &mut CommandError,
         manager: &Manager,
         cx: &mut Context<'_>,
     ) -> bool {
-        let Some(Waiter::User { command, since }) = self.pending.get(&request) else {
-            return false;
-        };
+        let Some(Waiter::User(user)) = self.pending.get_mut(&request) else { return false };
         let leader = match error {
             // Reads are never forwarded; they are retried locally.
-            CommandError::NotLeader { .. } if matches!(**command, Command::Read) => None,
+            CommandError::NotLeader { .. } if matches!(user.command, Command::Read) => None,
             CommandError::NotLeader { leader } => leader.filter(|it| *it != cx.node),
-            CommandError::Unavailable => None,
+            CommandError::Unavailable => {
+                user.may_be_applied = true;
+                None
+            }
+            CommandError::Storage(_)
+                if is_removal(&user.command) && user.storage_errors < REMOVAL_RETRIES =>
+            {
+                user.storage_errors += 1;
+                None
+            }
             _ => return false,
         };
-        let has_leader = leader.or(manager.raft().leader()).is_some();
-        if cx.now.mono >= *since + if has_leader { RETRY_TIMEOUT } else { LEADERLESS_TIMEOUT } {
+        let (now, raft) = (cx.now.mono, manager.raft());
+        let expects_leader =
+            leader.or(raft.leader()).is_some() || raft.is_electing(now, LEADERLESS_TIMEOUT);
+        // Only a retry with this request id can tell whether the command was applied.
+        let timeout =
+            if expects_leader || user.may_be_applied { RETRY_TIMEOUT } else { LEADERLESS_TIMEOUT };
+        if now >= user.since + timeout {
+            if user.may_be_applied {
+                *error = CommandError::Unavailable;
+            }
             return false;
         }
         match leader {
             Some(leader) => {
-                cx.out.push(Output::Forward { leader, request, command: (**command).clone() })
+                cx.out.push(Output::Forward { leader, request, command: user.command.clone() })
             }
-            None => self.retries.push_back((cx.now.mono + RETRY_DELAY, request)),
+            None => self.retries.push_back((now + RETRY_DELAY, request)),
         }
         true
     }
+}
+
+const fn is_removal(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::RemoveService { .. }
+            | Command::RemoveNode { .. }
+            | Command::RemoveSecret { .. }
+            | Command::RemoveConfig { .. }
+            | Command::RemoveNetwork { .. }
+            | Command::RemoveResource { .. }
+    )
 }
 
 pub(super) fn refuse_non_manager(request: RequestId) -> Output {

@@ -42,11 +42,14 @@ pub fn advice(
     let voters = manager.raft().members().voters.iter();
     let mut missing: Vec<String> = voters.filter(|id| !is_online(id)).map(describe).collect();
     missing.sort();
-    format_advice(&missing)
+    format_advice(&missing, manager.raft().is_electing(now, MISSING_AFTER))
 }
 
-fn format_advice(missing: &[String]) -> String {
+fn format_advice(missing: &[String], is_electing: bool) -> String {
     let remedy = match missing {
+        [] if is_electing => "The managers reach each other, but their election has not \
+            finished: check the managers' logs for slow or full disks."
+            .to_owned(),
         [] => "No manager appears to be offline: check that they reach each other on 2377/tcp."
             .to_owned(),
         names => format!(
@@ -109,10 +112,12 @@ mod tests {
 
     #[test]
     fn a_new_cluster_is_suggested_only_if_a_manager_is_missing() {
-        let text = format_advice(&["pi2 (10.0.0.2)".to_owned(), "pi3".to_owned()]);
+        let text = format_advice(&["pi2 (10.0.0.2)".to_owned(), "pi3".to_owned()], false);
         assert!(text.starts_with("Unreachable managers: pi2 (10.0.0.2), pi3. "), "{text}");
         assert!(text.contains("'skep init --force-new-cluster'"), "{text}");
-        let text = format_advice(&[]);
+        let text = format_advice(&[], true);
+        assert!(text.contains("election") && !text.contains("2377"), "{text}");
+        let text = format_advice(&[], false);
         assert!(text.contains("2377/tcp") && !text.contains("--force-new-cluster"), "{text}");
     }
 

@@ -216,6 +216,18 @@ fn a_command_without_a_leader_is_retried_until_the_timeout() {
 }
 
 #[test]
+fn a_change_that_a_leader_may_have_received_is_retried_longer_and_says_so() {
+    let (mut test, request) = (Test::new(Role::Manager, false), RequestId::new(1));
+    test.step([Input::Command(request, Command::Transfer { to: None })]);
+    let mut failure = error(test.step([Input::ForwardEnded(request, None)]));
+    while failure.is_none() {
+        test.now.mono = test.node.deadline(test.now.mono).unwrap();
+        failure = error(test.step([Input::Tick]));
+    }
+    assert_eq!((failure, test.now.mono), (Some(CommandError::Unavailable), Time(28_000_000)));
+}
+
+#[test]
 fn only_a_manager_may_forward_a_command() {
     let mut test = Test::resealing();
     for (from, is_refused) in [(ID, false), (NodeId::new(2), true)] {

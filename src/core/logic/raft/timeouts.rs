@@ -5,7 +5,7 @@
 //! heartbeats need no disk. Raft's safety depends on none of these timeouts.
 
 use super::io::{Body, Message};
-use super::{Raft, quorum};
+use super::{Raft, Role, quorum};
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
@@ -49,12 +49,20 @@ impl Raft {
         }
     }
 
-    /// Whether this member and the voters that it has heard from within `span` form a quorum. If so,
-    /// a missing leader means that an election is in progress.
+    /// Whether a missing leader means an election and not a lost quorum: this member has heard from
+    /// a quorum within `span`, or waits for votes, during which slow disks keep the voters silent.
     #[must_use]
-    pub(crate) fn hears_quorum(&self, now: Time, span: Span) -> bool {
+    pub(crate) fn is_electing(&self, now: Time, span: Span) -> bool {
+        let waits_for_votes = match self.role {
+            Role::Candidate { .. } => true,
+            Role::Follower => self.vote.is_some_and(|vote| vote != self.config.id),
+            Role::PreCandidate { .. } | Role::Leader(_) => false,
+        };
         let is_heard = |id| self.delays.last_heard.get(&id).is_some_and(|at| now.since(*at) < span);
-        quorum::reached(&self.log.members().voters, |id| id == self.config.id || is_heard(id))
+        waits_for_votes
+            || quorum::reached(&self.log.members().voters, |id| {
+                id == self.config.id || is_heard(id)
+            })
     }
 
     /// The minimum election timeout on the current links.
