@@ -22,8 +22,10 @@ use nix::unistd::{ForkResult, dup2_stderr, dup2_stdin, dup2_stdout, fork, pipe2,
 
 use crate::base::error_chain;
 use crate::base::id::TaskId;
+use crate::base::sync::Mutex;
 use crate::host::flag_help;
 use crate::host::net::Names;
+use crate::host::os::log_repeats::Repeats;
 use crate::host::os::seqpacket::{ControlError, Deadline, listen_at};
 use crate::model::protocol::control::{BUILD_CHARS_MAX, PortError};
 use crate::model::protocol::route::{
@@ -362,9 +364,11 @@ fn print_error(text: &str) {
 #[derive(Debug)]
 struct Logger {
     written: AtomicUsize,
+    repeats: Mutex<Repeats>,
 }
 
-static LOGGER: Logger = Logger { written: AtomicUsize::new(0) };
+static LOGGER: Logger =
+    Logger { written: AtomicUsize::new(0), repeats: Mutex::new(Repeats::new()) };
 
 impl log::Log for Logger {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
@@ -376,6 +380,8 @@ impl log::Log for Logger {
             return;
         }
         let text = format!("proxy {}: {}", std::process::id(), record.args());
+        let now = std::time::Instant::now();
+        let Some(text) = self.repeats.lock().filter(now, record.level(), text) else { return };
         if self.written.fetch_add(text.len(), Ordering::Relaxed) < LOG_BYTES_MAX {
             print_error(&text);
         }

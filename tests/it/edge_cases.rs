@@ -151,9 +151,7 @@ fn log_recovers_after_concurrent_writes_on_a_full_disk() {
     let ballast = node.data_root().join("ballast");
     // Use specs of several KB, so that the log soon needs another block.
     let label = "x".repeat(6_000);
-    let error_count = || node.daemon_log().matches("no space left for the log").count();
     for round in 0..rounds(1, 4) {
-        let before = error_count();
         node.fill_disk(&ballast);
         let names: Vec<String> = (0..20).map(|n| format!("r{round}n{n}")).collect();
         let mut writers: Vec<_> = names
@@ -169,7 +167,10 @@ fn log_recovers_after_concurrent_writes_on_a_full_disk() {
             })
             .collect();
         // Free the space while the writers are still running.
-        node.wait("no space left", || (error_count() > before).then_some(()));
+        node.wait("no space left", || {
+            let output = node.skep(&["service", "create", "-d", "--replicas", "0", "skep/hello"]);
+            output.err.contains("no space left").then_some(())
+        });
         std::fs::remove_file(&ballast).expect("ballast");
         for writer in &mut writers {
             writer.wait().expect("sh");

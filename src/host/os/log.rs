@@ -3,7 +3,7 @@
 //! Under systemd a line starts with the journal priority `<N>` (`sd-daemon(3)`), and the journal
 //! adds the time. Otherwise it starts with an RFC 3339 time and the level. If stderr is a file, as
 //! for a detached daemon, it is rotated to `NAME.1` at [`FILE_BYTES_MAX`] so that logs cannot fill
-//! an SD card. A line that cannot be written is lost.
+//! an SD card. A line that cannot be written is lost, and [`Repeats`] drops repeated errors.
 //!
 //! A thread writes its records synchronously, unless it has called [`never_block`].
 
@@ -14,12 +14,14 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::fs::MetadataExt as _;
+use std::time::Instant;
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 
 use crate::base::escape;
 use crate::base::sync::Mutex;
 use crate::host::os::clock;
+use crate::host::os::log_repeats::Repeats;
 
 /// Size at which the log file is rotated to `NAME.1`.
 pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -41,6 +43,7 @@ pub(crate) fn init() {
     let level = configured.and_then(|text| text.parse().ok()).unwrap_or(LevelFilter::Info);
     let logger = Logger {
         journal: std::env::var("JOURNAL_STREAM").is_ok_and(|stream| is_journal(&stream)),
+        repeats: Mutex::default(),
         pending: Mutex::default(),
         is_file: Mutex::new(stderr_file().metadata().is_ok_and(|meta| meta.is_file())),
     };
@@ -72,6 +75,7 @@ pub(crate) fn print_plain(text: &str, error: bool) {
 
 struct Logger {
     journal: bool,
+    repeats: Mutex<Repeats>,
     /// Lines that are not written yet. If there are any, a flush is on its way.
     pending: Mutex<String>,
     /// Whether stderr is a file. The lock also serialises writes and rotation.
@@ -88,7 +92,12 @@ impl Log for Logger {
         if !self.enabled(record.metadata()) {
             return;
         }
-        let line = line(record, self.journal);
+        let (level, mut text) = (record.level(), String::new());
+        if write!(text, "{}", record.args()).is_err() {
+            text.push_str(" (a part of this record cannot be formatted)");
+        }
+        let Some(text) = self.repeats.lock().filter(Instant::now(), level, text) else { return };
+        let line = line(level, &text, self.journal);
         let mut pending = self.pending.lock();
         let was_empty = pending.is_empty();
         if pending.len() < PENDING_BYTES_MAX {
@@ -116,20 +125,13 @@ impl Log for Logger {
 }
 
 /// Formats a record as one line, with control characters escaped.
-fn line(record: &Record<'_>, journal: bool) -> String {
-    let mut line = String::with_capacity(128);
-    let level = record.level();
-    let started = if journal {
-        write!(line, "<{}>", priority(level))
+fn line(level: Level, text: &str, journal: bool) -> String {
+    let mut line = if journal {
+        format!("<{}>", priority(level))
     } else {
-        write!(line, "{:#} {:5} ", clock::wall(), level.as_str())
+        format!("{:#} {:5} ", clock::wall(), level.as_str())
     };
-    let head = line.len();
-    if started.and_then(|()| write!(line, "{}", record.args())).is_err() {
-        line.push_str(" (a part of this record cannot be formatted)");
-    }
-    let body = line.split_off(head).replace(['\n', '\r'], " ");
-    line.push_str(&escape::single_line(&body));
+    line.push_str(&escape::single_line(&text.replace(['\n', '\r'], " ")));
     if line.len() > LINE_BYTES_MAX {
         let end = (0..=LINE_BYTES_MAX).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
         line.truncate(end);
@@ -183,26 +185,22 @@ mod tests {
 
     use super::*;
 
-    fn record(level: Level, text: &str, journal: bool) -> String {
-        line(&Record::builder().level(level).args(format_args!("{text}")).build(), journal)
-    }
-
     #[test]
     fn prefix_is_priority_for_the_journal_and_time_otherwise() {
-        assert_eq!(record(Level::Warn, "a\nb", true), "<4>a b\n");
-        let formatted = record(Level::Info, "hello", false);
+        assert_eq!(line(Level::Warn, "a\nb", true), "<4>a b\n");
+        let formatted = line(Level::Info, "hello", false);
         assert!(formatted.ends_with("Z INFO  hello\n"), "{formatted}");
         assert_eq!(formatted.as_bytes()[10], b'T');
     }
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(record(Level::Info, "pi\x1b[2J\u{9b}", true), "<6>pi\\u001b[2J\\u009b\n");
+        assert_eq!(line(Level::Info, "pi\x1b[2J\u{9b}", true), "<6>pi\\u001b[2J\\u009b\n");
     }
 
     #[test]
     fn long_record_is_truncated_at_a_char_boundary() {
-        let formatted = record(Level::Error, &"é".repeat(LINE_BYTES_MAX), true);
+        let formatted = line(Level::Error, &"é".repeat(LINE_BYTES_MAX), true);
         assert!(formatted.len() <= LINE_BYTES_MAX + 4 && formatted.ends_with("…\n"));
     }
 

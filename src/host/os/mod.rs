@@ -11,6 +11,7 @@ pub mod failpoint;
 pub(crate) mod file_events;
 pub mod heap;
 pub mod log;
+pub(crate) mod log_repeats;
 pub mod mount_table;
 pub(crate) mod poll;
 pub mod process;
