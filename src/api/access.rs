@@ -79,7 +79,9 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::RestorePoints
         | Route::NotFound => Access::ReadOnly,
 
-        Route::ArchiveGet(_)
+        // Only current managers reach this socket, and Raft replicates the store to them anyway.
+        Route::Store
+        | Route::ArchiveGet(_)
         | Route::ArchivePut(_)
         | Route::CheckProbes
         | Route::DataStatus

@@ -43,6 +43,8 @@ pub(crate) enum Route<'a> {
     SwarmUnlockKey,
     /// `GET /skep/backup`
     Backup,
+    /// `GET /skep/store`
+    Store,
     /// `POST /skep/restore`
     Restore,
     /// `GET /skep/restore`
@@ -277,6 +279,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("swarm", "") => Route::Swarm,
         ("swarm", "unlockkey") => Route::SwarmUnlockKey,
         ("skep", "backup") => Route::Backup,
+        ("skep", "store") => Route::Store,
         ("skep", "restore") => Route::RestoreStatus,
         ("nodes", "") => Route::Nodes,
         ("services", "") => Route::Services,

@@ -6,7 +6,7 @@ use super::error::{RequestError, Responder, reply};
 use super::status::{NodeStatus, ProbeTargets, ProxyStatus};
 use crate::base::id::NodeId;
 use crate::base::time::Span;
-use crate::logic::manager::io::{Command, Reply};
+use crate::logic::manager::io::{Command, Reply, View};
 use crate::logic::standby;
 use crate::logic::store::Store;
 use crate::logic::volume_moves::io::Progress;
@@ -33,6 +33,7 @@ pub(crate) enum Request {
     Join { request: JoinRequest, reply_tx: Responder<Role> },
     Restore { request: Box<RestoreRequest>, reply_tx: Responder<NodeId> },
     Store { reply_tx: Responder<Store> },
+    ViewOf { store: Box<Store>, reply_tx: Responder<Arc<View>> },
     Tokens { reply_tx: Responder<Tokens> },
     ChangeTrust { change: TrustChange, reply_tx: Responder<Reply> },
     UnlockKey { reply_tx: Responder<Option<UnlockKey>> },
@@ -63,6 +64,7 @@ impl Request {
             Self::MoveProgress { reply_tx } => reply(&reply_tx, Err(error)),
             Self::StandbyStatus { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Store { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::ViewOf { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),
             Self::UnlockKey { reply_tx } => reply(&reply_tx, Err(error)),

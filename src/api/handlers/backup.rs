@@ -1,4 +1,4 @@
-//! `/skep/backup` and `/skep/restore`. Their bodies are the store's snapshot, in plaintext.
+//! `/skep/backup`, `/skep/store` and `/skep/restore`. Their bodies are the store's snapshot, in plaintext.
 
 use std::io::Read;
 
@@ -24,6 +24,12 @@ pub(super) fn get(engine: &dyn Engine) -> Result<Reply, ApiError> {
         headers: headers.into_iter().collect(),
         body: snapshot.bytes,
     })
+}
+
+/// `GET /skep/store`.
+pub(super) fn store(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    let (content_type, body) = ("application/octet-stream", backups(engine)?.current_store()?);
+    Ok(Reply::Buffered { status: 200, content_type, headers: Vec::new(), body })
 }
 
 /// `POST /skep/restore`. Responds with the id of the new manager.

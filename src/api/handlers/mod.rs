@@ -71,6 +71,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::SwarmFinalizeUpgrade => swarm::finalize_upgrade(engine),
         Route::SwarmUnlockKey => swarm::unlock_key(engine),
         Route::Backup => backup::get(engine),
+        Route::Store => backup::store(engine),
         Route::Restore => backup::restore(engine, request),
         Route::RestoreStatus => backup::status(engine),
         Route::Shutdown => system::shutdown(engine),

@@ -1,7 +1,7 @@
 //! The API's interface for backups and restores. The CLI encrypts and decrypts the file, so the
 //! daemon handles only the store's snapshot and never sees the passphrase.
 
-use super::cluster::Cluster;
+use super::reads::CurrentState;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::error::RequestError;
@@ -31,16 +31,20 @@ pub(crate) struct Snapshot {
 impl Backups<'_> {
     /// Encodes this manager's committed state. Without a quorum, that may lack the newest changes.
     pub(crate) fn snapshot(self) -> Result<Snapshot, RequestError> {
-        let confirmed = match self.0.view() {
-            Ok(_) => true,
+        let (store, confirmed) = match self.0.read() {
+            Ok(CurrentState::Local(_)) => (self.store()?, true),
+            Ok(CurrentState::Leader(store)) => (*store, true),
             Err(
                 RequestError::NoQuorum(_)
                 | RequestError::Timeout
-                | RequestError::Refused(CommandError::NotLeader { .. } | CommandError::Unavailable),
-            ) => false,
+                | RequestError::Refused(
+                    CommandError::NotLeader { .. }
+                    | CommandError::Unavailable
+                    | CommandError::Storage(_),
+                ),
+            ) => (self.store()?, false),
             Err(error) => return Err(error),
         };
-        let store = self.store()?;
         if !matches!(crate::logic::security::trust::StoredTrust::read(&store, None), Ok(Some(_))) {
             let message = "this manager does not have the cluster state yet; use another manager";
             return Err(RequestError::Host(message.to_owned()));
@@ -48,6 +52,12 @@ impl Backups<'_> {
         let bytes =
             store.snapshot().map_err(|err| RequestError::Host(error_chain::format(&err)))?;
         Ok(Snapshot { bytes, confirmed })
+    }
+
+    /// Encodes this manager's own store once it is current, for a manager with a full disk.
+    pub(crate) fn current_store(self) -> Result<Vec<u8>, RequestError> {
+        self.0.read_locally()?;
+        self.store()?.snapshot().map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
 
     /// Makes this host the only manager of the cluster in `snapshot`. Unless `force` is set, fails

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::backup::Backups;
+use super::reads::CurrentState;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::Handle;
 use crate::daemon::requests::{LockChange, Request, Tokens, TrustChange};
@@ -77,10 +78,10 @@ impl Cluster for Handle {
     }
 
     fn view(&self) -> Result<Arc<View>, RequestError> {
-        match self.command(Command::Read)? {
-            Reply::View(view) => Ok(view),
-            Reply::Created { .. } | Reply::Done => {
-                Err(RequestError::Host("unexpected response from the manager to a read".to_owned()))
+        match self.read()? {
+            CurrentState::Local(view) => Ok(view),
+            CurrentState::Leader(store) => {
+                self.send_request(|reply_tx| Request::ViewOf { store, reply_tx })
             }
         }
     }

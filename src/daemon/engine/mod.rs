@@ -10,6 +10,7 @@ pub mod diagnosis;
 pub mod images;
 pub mod membership;
 pub mod node;
+mod reads;
 pub mod volumes;
 
 use self::cluster::Cluster;

@@ -1,6 +1,7 @@
 //! Serves the requests of API threads from the node's state, or turns them into its inputs.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use super::{EventLoop, Exit};
 use crate::base::collections::BTreeMap;
@@ -12,11 +13,12 @@ use crate::daemon::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus
 use crate::daemon::storage::identity;
 use crate::host::net::address;
 use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Command, Reply};
+use crate::logic::manager::io::{Command, Reply, View};
 use crate::logic::mesh::{MeshRecord, NodeAccess};
 use crate::logic::node::Node;
 use crate::logic::node::io::Input;
 use crate::logic::node::quorum::LeaveRefusal;
+use crate::logic::store::Store;
 use crate::logic::worker_session::ShutdownReason;
 use crate::model::address::{RPC_PORT, port_of};
 
@@ -49,6 +51,7 @@ impl EventLoop {
                 request.fail(RequestError::AlreadySwarm)
             }
             Request::Store { reply_tx } => reply(&reply_tx, store.cloned()),
+            Request::ViewOf { store, reply_tx } => reply(&reply_tx, self.view_of(&store)),
             Request::Tokens { reply_tx } => {
                 reply(&reply_tx, store.and_then(|_| authority::tokens(trust)))
             }
@@ -101,6 +104,12 @@ impl EventLoop {
             Ok(None) => reply(&reply_tx, Ok(Reply::Done)),
             Err(error) => reply(&reply_tx, Err(error)),
         }
+    }
+
+    fn view_of(&self, store: &Store) -> Result<Arc<View>, RequestError> {
+        let mut view = self.node.manager().ok_or(RequestError::NotManager)?.view_of(store);
+        view.set_node_states(self.node.session().node_states());
+        Ok(Arc::new(view))
     }
 
     /// Handles `init` on a node that is already in a swarm. Returns the epoch to wait for.

@@ -29,6 +29,7 @@ mod events;
 mod exec;
 mod failover;
 mod floating_ip;
+mod full_disk;
 mod hostnames;
 mod idle;
 mod image_gc;
@@ -101,7 +102,12 @@ impl Cluster {
 
     /// Initializes a swarm on the first host and joins the others with the given `roles`.
     pub(crate) fn swarm(roles: &[&str]) -> Self {
-        let cluster = Self::new(roles.len() + 1);
+        Self::new(roles.len() + 1).into_swarm(roles)
+    }
+
+    /// As [`Self::swarm`], on these hosts.
+    pub(crate) fn into_swarm(self, roles: &[&str]) -> Self {
+        let cluster = self;
         let first = &cluster.nodes[0];
         let output = first.ok(&["init", "--advertise-addr", &address(0)]);
         assert!(output.contains("skep join --token SWMTKN-1-"), "{output}");

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::io::{Command, CommandError, Output, Reply, View};
-use super::nodes::NewNode;
+use super::nodes::{NewNode, dispatcher_of};
 use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
 use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
@@ -14,6 +14,7 @@ use crate::logic::allocator;
 use crate::logic::orchestrator::{history_limit, job_status};
 use crate::logic::restore::hold_reason;
 use crate::logic::scheduler::TASKS_PER_NODE_MAX;
+use crate::logic::store::Store;
 use crate::model::entry::{Change, Precondition};
 use crate::model::image::tag_record;
 use crate::model::object::{Meta, Object, ObjectId};
@@ -388,12 +389,17 @@ impl Manager {
 
     /// The committed state as this manager has it, without confirming that it is current.
     pub fn view(&self) -> View {
-        let store = &self.committed;
+        self.view_of(&self.committed)
+    }
+
+    /// Like [`Self::view`], for the leader's store on a follower that cannot keep up with it.
+    #[must_use]
+    pub fn view_of(&self, store: &Store) -> View {
         let state = |id| self.node_state(id);
         View {
             index: store.index(),
             cluster: store.cluster().cloned(),
-            dispatcher: self.dispatcher(),
+            dispatcher: dispatcher_of(store),
             node: Some(self.config.node),
             leader: self.raft.leader(),
             voters: self.raft.members().voters.clone(),

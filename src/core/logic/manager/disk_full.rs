@@ -7,9 +7,12 @@
 //! off. Votes and a leader's first entry use the reserve as well, so a leader can be elected and
 //! accept removals even if all managers' disks are full.
 //!
+//! A follower with a full disk falls behind. Its reads fail with [`CommandError::Storage`], and the
+//! daemon then fetches the leader's store.
+//!
 //! Users can also only remove objects once the state reaches half of the snapshot size limit.
 
-use super::io::Output;
+use super::io::{CommandError, Output};
 use super::{DISK_BACKOFF_MAX, DISK_BACKOFF_MIN, Manager};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::raft::io::{self as raft, Ticket};
@@ -34,6 +37,10 @@ impl Manager {
     /// Whether writes that free space may still be attempted.
     pub(super) fn has_reserve(&self) -> bool {
         self.disk_backoff.is_none_or(|blocked| !blocked.reserve_exhausted)
+    }
+
+    pub(super) fn storage_error(&self) -> CommandError {
+        CommandError::Storage(format!("cannot write the cluster's log: {}", self.last_disk_error))
     }
 
     /// Writes up to `ticket` are durable. Clears the backoff unless the write was urgent and may

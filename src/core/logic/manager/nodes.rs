@@ -10,6 +10,7 @@ use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::failure_detector::SESSION_TIMEOUT;
 use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
+use crate::logic::store::Store;
 use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::encoding::schema;
 use crate::model::entry::{Change, Precondition};
@@ -266,9 +267,7 @@ impl Manager {
 
     /// The cluster's heartbeat setting.
     pub(super) fn dispatcher(&self) -> Dispatcher {
-        let stored =
-            self.committed.resource_named(dispatcher::RESOURCE_KIND, dispatcher::RESOURCE_NAME);
-        stored.and_then(|it| Dispatcher::decode(&it.payload).ok()).unwrap_or_default()
+        dispatcher_of(&self.committed)
     }
 
     /// Lets the orchestrator replace the tasks of nodes whose failover delay is over.
@@ -362,4 +361,9 @@ const LAST_MANAGER: &str = "rpc error: code = FailedPrecondition desc = attempti
 
 fn node_not_found(id: NodeId) -> CommandError {
     CommandError::NotFound(format!("node {id} not found"))
+}
+
+pub(super) fn dispatcher_of(store: &Store) -> Dispatcher {
+    let stored = store.resource_named(dispatcher::RESOURCE_KIND, dispatcher::RESOURCE_NAME);
+    stored.and_then(|it| Dispatcher::decode(&it.payload).ok()).unwrap_or_default()
 }

@@ -215,9 +215,7 @@ impl Manager {
         let was_leader = self.leadership != Leadership::Follower;
         let refused = self.leader.in_flight.abort_all();
         for request in refused {
-            let reason = &self.last_disk_error;
-            let text = format!("cannot write the cluster's log: {reason}");
-            out.push(Output::Reply { request, reply: Err(CommandError::Storage(text)) });
+            out.push(Output::Reply { request, reply: Err(self.storage_error()) });
         }
         if was_leader {
             // Worker reports are still in memory and will be proposed again.
@@ -313,12 +311,18 @@ impl Manager {
         }
     }
 
-    /// Answers the reads whose index is applied.
+    /// Answers the reads whose index is applied. A follower that cannot write will not reach the
+    /// index of the others, so they fail.
     pub(super) fn complete_reads(&mut self, out: &mut Vec<Output>) {
         let applied = self.committed.index();
         let (ready, wait) =
             std::mem::take(&mut self.reads).into_iter().partition(|r| r.1 <= applied);
         self.reads = wait;
+        if self.leadership == Leadership::Follower && self.disk_backoff.is_some() {
+            for (request, _) in std::mem::take(&mut self.reads) {
+                out.push(Output::Reply { request, reply: Err(self.storage_error()) });
+            }
+        }
         let ready: Vec<(RequestId, u64)> = ready;
         if ready.is_empty() {
             return;

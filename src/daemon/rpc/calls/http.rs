@@ -18,6 +18,7 @@ use crate::daemon::rpc::RpcClient;
 use crate::host::peers::with_timeout;
 use crate::host::transfer::PassError;
 use crate::http_client::{self, Body, encode};
+use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
 use crate::model::engine::ErrorBody;
 use crate::model::engine::container::{ContainerInspect, ContainerSummary};
 use crate::model::engine::event::EventMessage;
@@ -32,6 +33,9 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// How long a node may take to list its restore points. The leader gets twice as long.
 const POINTS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the leader may take to send its store.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a node may take to accept an upgrade.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -96,6 +100,12 @@ impl RpcClient {
         let request = Request::get(&*format!("/skep/restore-points?name={}", encode(name)));
         let body = block_on(self.fetch(node, request, LINE_BYTES_MAX, POINTS_TIMEOUT))?;
         Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// The manager's current store, as a snapshot. Blocks.
+    pub(in crate::daemon) fn store(&self, manager: NodeId) -> io::Result<Vec<u8>> {
+        let request = Request::get("/skep/store");
+        block_on(self.fetch(manager, request, SNAPSHOT_BYTES_MAX as u64, STORE_TIMEOUT))
     }
 
     /// Subscribes to the node's events.

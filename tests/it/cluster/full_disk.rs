@@ -1,0 +1,88 @@
+//! Tests the commands of a manager whose data root is full.
+
+use super::Cluster;
+use crate::node::Node;
+
+const DISK_BYTES: u64 = 200 << 20;
+
+/// Larger than the space that a log segment can have left.
+fn create_config(node: &Node, name: &str) -> crate::node::CommandOutput {
+    node.skep_with_input(&["config", "create", name, "-"], &vec![b'x'; 100_000])
+}
+
+fn create_garbage(node: &Node) {
+    node.load_busybox("unused");
+    node.ok(&["network", "create", "-d", "overlay", "unused"]);
+    for name in ["web", "spare"] {
+        node.ok(&["service", "create", "-q", "--name", name, "--mode", "global", "skep/hello"]);
+    }
+}
+
+/// Runs the commands with which a user finds and removes what [`create_garbage`] has created.
+fn free_space(node: &Node, nodes: usize) {
+    assert_eq!(node.ok(&["service", "ls", "--format", "{{.Name}}"]), "spare\nweb");
+    assert_eq!(
+        node.ok(&["node", "ls", "--format", "{{.Status}}"]),
+        vec!["Ready"; nodes].join("\n")
+    );
+    let ps = node.skep(&["ps"]);
+    assert!(ps.code == 0 && ps.out.contains("spare.") && !ps.err.contains("leader"), "{ps:?}");
+    node.ok(&["service", "rm", "spare"]);
+    assert_eq!(node.ok(&["service", "ls", "--format", "{{.Name}}"]), "web");
+    let pruned = node.ok(&["system", "prune", "--all", "--force"]);
+    assert!(!node.ok(&["network", "ls"]).contains("unused"), "{pruned}");
+    assert!(!node.ok(&["image", "ls"]).contains("unused"), "{pruned}");
+}
+
+#[track_caller]
+fn assert_errors_are_logged_once(node: &Node) {
+    let log = node.daemon_log();
+    let mut errors: Vec<&str> =
+        log.lines().filter_map(|it| Some(it.split_once(" ERROR ")?.1)).collect();
+    assert!(errors.iter().any(|it| it.contains("cannot write the Raft log")), "{log}");
+    errors.sort_unstable();
+    assert!(errors.windows(2).all(|pair| pair[0] != pair[1]), "{log}");
+}
+
+#[test]
+fn a_manager_with_a_full_disk_serves_commands_through_the_leader() {
+    let nodes = vec![Node::start_on_small_disk(DISK_BYTES), Node::start(), Node::start()];
+    let mut cluster = Cluster::from_nodes(nodes).into_swarm(&["manager", "manager"]);
+    let full = &cluster.nodes[0];
+    full.wait("three voters", || {
+        let states = full.ok(&["node", "ls", "--format", "{{.ManagerStatus}}"]);
+        (states.matches("Reachable").count() == 2).then_some(())
+    });
+    create_garbage(full);
+    let ballast = full.data_root().join("ballast");
+    full.fill_disk(&ballast);
+    // This manager is the leader until its write fails.
+    for name in ["a", "b", "c"] {
+        let output = create_config(full, name);
+        assert_eq!(output.code, 0, "{output:?}");
+    }
+    let configs = |node: &Node| node.ok(&["config", "ls", "--format", "{{.Name}}"]);
+    assert_eq!(configs(full), "a\nb\nc");
+    free_space(full, 3);
+    assert_errors_are_logged_once(full);
+
+    // With space, it catches up and can replace another manager in the quorum.
+    std::fs::remove_file(&ballast).expect("ballast");
+    cluster.nodes[1].stop_daemon();
+    cluster.nodes[0].ok(&["config", "rm", "a"]);
+    assert_eq!(configs(&cluster.nodes[0]), "b\nc");
+}
+
+#[test]
+fn a_sole_manager_with_a_full_disk_lets_the_user_free_space() {
+    let node = Node::start_on_small_disk(DISK_BYTES);
+    node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
+    create_garbage(&node);
+    node.fill_disk(&node.data_root().join("ballast"));
+    for name in ["a", "b"] {
+        let output = create_config(&node, name);
+        assert!(output.code == 1 && output.err.contains("no space left"), "{output:?}");
+    }
+    free_space(&node, 1);
+    assert_errors_are_logged_once(&node);
+}
