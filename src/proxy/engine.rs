@@ -277,7 +277,7 @@ impl Engine {
             self.udp.close_sessions(cx, port);
             cx.routes.ports.remove(&cx.poller, port);
         }
-        cx.routes.update(table, version);
+        cx.routes.update(table, version, cx.now);
         let floating_ip = cx.routes.table().floating_ip().map(|route| route.address.into());
         let mut errors =
             cx.routes.ports.open(&cx.poller, cx.admission.client_interest(), floating_ip);
@@ -304,6 +304,7 @@ impl Engine {
         udp.on_timers(cx);
         dns.on_timers(cx);
         tunnels.on_timers(cx);
+        tcp.reset_replaced(cx, tunnels);
         tcp.handle_stream_events(cx, tunnels);
         for incoming in tcp.take_incoming_datagrams() {
             udp.add_incoming(cx, incoming);

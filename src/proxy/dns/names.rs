@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn task_resolves_only_names_on_its_networks() {
         let (mut routes, mut names) = (Routes::default(), Names::default());
-        routes.update(table(), 1);
+        routes.update(table(), 1, 0);
         let on = |network, hosts: &[u8]| {
             Some(Answer::Addresses(hosts.iter().map(|host| ip(network, *host)).collect()))
         };

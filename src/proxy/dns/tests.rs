@@ -38,7 +38,7 @@ fn table(tasks: &[(u128, u128, Ipv4Addr)]) -> RouteTable {
 /// A resolver for two tasks, whose host has a server that never responds.
 fn resolver() -> (Context, Dns) {
     let mut cx = Context::new(Limits { flows: 4, sessions: 4 }).unwrap();
-    cx.routes.update(table(&[(1, 1, TASKS[0]), (2, 1, TASKS[1]), (1, 2, ON_OTHER_NETWORK)]), 1);
+    cx.routes.update(table(&[(1, 1, TASKS[0]), (2, 1, TASKS[1]), (1, 2, ON_OTHER_NETWORK)]), 1, 0);
     let name = format!("skep-dns-{}-{:?}", std::process::id(), std::thread::current().id());
     let resolv_conf = std::env::temp_dir().join(name);
     std::fs::write(&resolv_conf, "nameserver 127.0.0.9").unwrap();
@@ -135,7 +135,7 @@ fn queries_are_not_forwarded_to_tasks_on_other_networks() {
         table
             .insert_overlay(OverlayRoute::Name { network, name, addresses: vec![server] })
             .unwrap();
-        cx.routes.update(table, 2);
+        cx.routes.update(table, 2, 0);
         query_over_udp(&mut cx, &mut dns, TASKS[0], &query(1));
         assert_eq!(dns.is_forwarding(), is_forwarded, "{server}");
     }

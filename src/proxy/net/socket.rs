@@ -15,6 +15,7 @@ use nix::sys::socket::{
     getpeername, getsockname, getsockopt, listen, setsockopt, socket, socketpair, sockopt,
 };
 
+use super::liveness::Keepalive;
 use crate::logic::allocator::DYNAMIC_PORTS;
 use crate::model::protocol::control::PortFault;
 use crate::model::protocol::route::ListenKey;
@@ -33,11 +34,6 @@ const BIND_TRIES_MAX: usize = 32;
 
 /// Buffer size of the sockets that receive bursts of datagrams. Any excess is lost.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 20;
-
-/// TCP keepalive settings.
-const KEEPALIVE_IDLE_S: u32 = 60;
-const KEEPALIVE_INTERVAL_S: u32 = 15;
-const KEEPALIVE_PROBES: u32 = 4;
 
 /// Opens a listener's socket. The wildcard address uses one dual-stack socket, or an IPv4 socket if
 /// the kernel lacks IPv6.
@@ -140,7 +136,7 @@ fn open_at(
             // Only allows binding over `TIME_WAIT` sockets. Two listeners still conflict.
             setsockopt(&fd, sockopt::ReuseAddr, &true)?;
             prepare_stream(fd.as_fd())?;
-            enable_keepalive(fd.as_fd())?;
+            Keepalive::DEFAULT.enable(fd.as_fd())?;
         }
         Protocol::Udp if addr.is_ipv6() => setsockopt(&fd, sockopt::Ipv6RecvPacketInfo, &true)?,
         Protocol::Udp => setsockopt(&fd, sockopt::Ipv4PacketInfo, &true)?,
@@ -168,14 +164,6 @@ fn family_of(addr: SocketAddr) -> AddressFamily {
 fn prepare_stream(fd: BorrowedFd<'_>) -> nix::Result<()> {
     setsockopt(&fd, sockopt::OobInline, &true)?;
     setsockopt(&fd, sockopt::TcpNoDelay, &true)
-}
-
-/// Enables TCP keepalive.
-pub(crate) fn enable_keepalive(fd: BorrowedFd<'_>) -> nix::Result<()> {
-    setsockopt(&fd, sockopt::KeepAlive, &true)?;
-    setsockopt(&fd, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S)?;
-    setsockopt(&fd, sockopt::TcpKeepInterval, &KEEPALIVE_INTERVAL_S)?;
-    setsockopt(&fd, sockopt::TcpKeepCount, &KEEPALIVE_PROBES)
 }
 
 /// Accepts one connection.
@@ -285,7 +273,7 @@ pub(crate) fn open_transparent(addr: SocketAddrV4, protocol: Protocol) -> nix::R
         Protocol::Tcp => {
             setsockopt(&fd, sockopt::ReuseAddr, &true)?;
             prepare_stream(fd.as_fd())?;
-            enable_keepalive(fd.as_fd())?;
+            Keepalive::DEFAULT.enable(fd.as_fd())?;
         }
         Protocol::Udp => {
             setsockopt(&fd, sockopt::Ipv4OrigDstAddr, &true)?;

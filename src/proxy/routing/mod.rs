@@ -18,6 +18,7 @@
 //! correct the source of UDP responses.
 
 mod balancer;
+mod history;
 mod local_tasks;
 mod ports;
 
@@ -25,16 +26,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use self::balancer::Balancer;
 pub(super) use self::balancer::{BackendSlot, Picked};
+use self::history::History;
 use self::local_tasks::LocalTasks;
 use self::ports::{Counters, Port, Ports};
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, NodeId, TaskId};
-use crate::model::protocol::route::{OverlayKey, OverlayRoute, RouteTable, Source};
+use crate::model::protocol::route::{Backend, OverlayKey, OverlayRoute, RouteTable, Source};
 use crate::model::service::Protocol;
 use crate::proxy::slab::Key;
 
 /// What a client connects to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Target {
     /// A published port.
     Port(Key),
@@ -50,6 +52,7 @@ pub(super) struct Routes {
     version: u64,
     services: BTreeMap<Ipv4Addr, Balancer>,
     local_tasks: LocalTasks,
+    history: History,
 }
 
 impl Routes {
@@ -67,7 +70,8 @@ impl Routes {
 
     /// Replaces the table. Remaining backends keep their connection counts. The caller opens and
     /// closes the sockets of [`Self::ports`].
-    pub(super) fn update(&mut self, table: RouteTable, version: u64) {
+    pub(super) fn update(&mut self, table: RouteTable, version: u64, now: u64) {
+        self.history.update(&self.table, &table, now);
         self.ports.update(&self.table, &table);
         self.services.retain(|address, _| table.overlay(&OverlayKey::Service(*address)).is_some());
         for route in table.overlays() {
@@ -158,6 +162,44 @@ impl Routes {
             }
             _ => None,
         }
+    }
+
+    /// The tasks that the clients of `target` reach instead of `lost`, and that are new since it left
+    /// the routes. No connection to them is counted.
+    pub(super) fn replacements(&self, target: Target, lost: TaskId) -> Vec<Picked> {
+        let uncounted = |&Backend { task, addr, node }: &Backend| Picked {
+            slot: BackendSlot(0),
+            task,
+            addr,
+            node,
+            last: true,
+        };
+        let mut tasks: Vec<Picked> = match target {
+            Target::Port(key) => {
+                let listener = self.ports.get(key).and_then(|it| self.table.listener(&it.address));
+                listener.iter().flat_map(|it| &it.backends).map(uncounted).collect()
+            }
+            Target::Address { network, address, port } => {
+                let at_port = |backend: &Backend| {
+                    uncounted(&Backend { addr: (backend.addr.ip(), port).into(), ..*backend })
+                };
+                match self.table.overlay(&OverlayKey::Service(address)) {
+                    Some(OverlayRoute::Service { backends, .. }) => {
+                        backends.iter().map(at_port).collect()
+                    }
+                    // The client dialled the task's own address, and will look up another one.
+                    _ => (self.history.names(lost).iter())
+                        .flat_map(|name| match self.table.overlay(name) {
+                            Some(OverlayRoute::Name { addresses, .. }) => addresses.as_slice(),
+                            _ => &[],
+                        })
+                        .filter_map(|address| self.task_at(network, *address, port))
+                        .collect(),
+                }
+            }
+        };
+        tasks.retain(|it| self.history.replaces(it.task, lost));
+        tasks
     }
 
     /// Counts a connection to the local `task` behind an ingress port, which another node chose.

@@ -124,7 +124,7 @@ impl Tcp {
     ) -> bool {
         let Some(flow) = self.flows.get_mut(key) else { return false };
         let Some(request) = open_request(flow, &cx.routes, picked) else { return false };
-        flow.stream = tunnels.open_stream(cx, key, node, request, || flow.client_address());
+        flow.stream = tunnels.open_stream(cx, Some(key), node, request, || flow.client_address());
         flow.stream.is_some()
     }
 
@@ -369,7 +369,7 @@ fn close(cx: &Context, tunnels: &mut Tunnels, dial: Dial) {
 
 /// Builds the request for a stream to `picked`. It has the client's addresses only if the task
 /// needs them.
-fn open_request(flow: &Flow, routes: &Routes, picked: &Picked) -> Option<Open> {
+pub(super) fn open_request(flow: &Flow, routes: &Routes, picked: &Picked) -> Option<Open> {
     let protocol = if flow.udp_client.is_some() { Protocol::Udp } else { Protocol::Tcp };
     let target = match flow.target {
         Target::Port(key) => {

@@ -5,6 +5,7 @@
 //! | [`accept`] | admits a client and creates its flow |
 //! | [`dial`] | connects to a task, and fails over to others |
 //! | [`forward`] | moves the data and closes the flow |
+//! | [`replaced`] | resets the flow if its task is unreachable and a replacement serves |
 //!
 //! If the client or the task is on another node, a tunnel stream replaces its socket. [`Tunnels`]
 //! reports on its streams with events, which [`Tcp::handle_stream_events`] applies to the flows.
@@ -17,6 +18,7 @@ mod forward;
 mod held_syns;
 mod proxy_protocol;
 mod quota;
+mod replaced;
 #[cfg(test)]
 mod tests;
 
@@ -32,9 +34,10 @@ pub(super) use self::flow::Side;
 use self::flow::{Flow, Phase};
 use self::held_syns::HeldSyns;
 use self::quota::TaskQuotas;
+use self::replaced::Probes;
 use crate::proxy::context::Context;
+use crate::proxy::net::liveness::Keepalive;
 use crate::proxy::net::pump::BufferPool;
-use crate::proxy::net::socket;
 use crate::proxy::poller::FAILED;
 use crate::proxy::routing::Target;
 use crate::proxy::slab::{Key, Slab, TimerQueue};
@@ -57,6 +60,7 @@ pub(super) struct Tcp {
     buffers: BufferPool,
     held_syns: HeldSyns,
     quotas: TaskQuotas,
+    probes: Probes,
     /// At most one entry per flow. The engine takes them in each iteration.
     incoming_datagrams: Vec<IncomingDatagrams>,
 }
@@ -166,7 +170,8 @@ impl Tcp {
     pub(super) fn next_deadline(&mut self) -> Option<u64> {
         let queues =
             [&self.hedge_timers, &self.dial_timers, &self.keepalive_timers, &self.reset_timers];
-        queues.into_iter().filter_map(|queue| queue.next_deadline(&mut self.flows)).min()
+        let deadlines = queues.into_iter().filter_map(|queue| queue.next_deadline(&mut self.flows));
+        deadlines.chain(self.probes.check_at).min()
     }
 
     /// Handles dial timeouts, delayed keepalive and pending resets.
@@ -181,7 +186,7 @@ impl Tcp {
         }
         while let Some(key) = self.keepalive_timers.pop_expired(&mut self.flows, cx.now) {
             if let Some(server) = self.flows.get(key).and_then(|flow| flow.server.as_ref())
-                && let Err(errno) = socket::enable_keepalive(server.as_fd())
+                && let Err(errno) = Keepalive::DEFAULT.enable(server.as_fd())
             {
                 log::debug!("cannot enable keepalive on a connection: {errno}");
             }

@@ -14,6 +14,7 @@ use crate::base::id::{NetworkId, TaskId};
 use crate::model::protocol::route::{Backend, OverlayRoute, RouteTable};
 use crate::proxy::context::Limits;
 use crate::proxy::net::pump::COPY_BYTES;
+use crate::proxy::net::socket;
 use crate::proxy::routing::BackendSlot;
 
 /// A target that is not in the routes.
@@ -209,7 +210,7 @@ fn hedged_flow(responds: [bool; 2]) -> (Fixture, [Task; 2], OwnedFd, Key) {
     table
         .insert_overlay(OverlayRoute::Service { address, network, backends: backends.to_vec() })
         .unwrap();
-    proxy.cx.routes.update(table, 1);
+    proxy.cx.routes.update(table, 1, 0);
     let (user, client) = socket::pair().unwrap();
     let target = Target::Address { network, address, port };
     let key = proxy.tcp.connect(&mut proxy.cx, &mut proxy.tunnels, target, client);

@@ -15,7 +15,7 @@ use nix::sys::uio::readv;
 
 use super::paths::Path;
 use super::tls::{RECORD_OVERHEAD, Tls};
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, TaskId};
 use crate::model::protocol::tunnel::{
     ControlFrame, DATA_BYTES, Decoder, HEADER_BYTES, Open, StreamTarget, data_header,
 };
@@ -97,8 +97,12 @@ pub(super) struct Tunnel {
     pub(super) confirmed: bool,
     /// When the peer's certificate was last verified, in `Context::now` time.
     pub(super) verified_at: u64,
-    /// When OPEN was last sent.
-    pub(super) opened_at: u64,
+    /// When an outgoing tunnel last sent OPEN or PING, or became idle.
+    pub(super) sent_at: u64,
+    /// The last PING has no response yet.
+    pub(super) awaits_ping: bool,
+    /// The task of the current or last stream.
+    pub(super) task: Option<TaskId>,
     /// The client that the stream counts against, for fairness.
     pub(super) counted_client: Option<IpAddr>,
     /// Received control frames that are not handled yet.
@@ -163,7 +167,9 @@ impl Tunnel {
             yielded: false,
             confirmed: false,
             verified_at: 0,
-            opened_at: 0,
+            sent_at: 0,
+            awaits_ping: false,
+            task: None,
             counted_client: None,
             frames: VecDeque::new(),
             queue_node: QueueNode::new(),
@@ -189,7 +195,7 @@ impl Tunnel {
     pub(super) fn start_stream(&mut self, stream: Key, open: &Open) {
         let (StreamTarget::Port { protocol, .. } | StreamTarget::Network { protocol, .. }) =
             open.target;
-        (self.stream, self.state) = (Some(stream), State::Opening);
+        (self.stream, self.state, self.task) = (Some(stream), State::Opening, Some(open.task));
         (self.local_closed, self.remote_closed) = (false, false);
         self.datagrams = protocol == Protocol::Udp;
     }

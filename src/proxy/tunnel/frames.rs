@@ -39,7 +39,7 @@ impl Tunnels {
             && tunnel.state != State::Handshaking
             && events.contains(EpollFlags::EPOLLIN)
         {
-            peer.last_received_at = cx.now;
+            peer.health.on_received(cx.now);
         }
         self.run(cx, key, 0);
     }
@@ -166,6 +166,7 @@ impl Tunnels {
             // A late reset from the previous stream.
             (State::Idle | State::Opening, ControlFrame::Reset) => return,
             (_, ControlFrame::Ping) => {
+                tunnel.awaits_ping = false;
                 if !is_outgoing && tunnel.is_flushed() {
                     tunnel.send_frame(ControlFrame::Ping, &mut self.buffers);
                 }

@@ -13,9 +13,9 @@ use nix::sys::socket::{MsgFlags, recv};
 use super::connection::{State, Tunnel};
 use super::tls::Tls;
 use super::{Tunnels, relay};
-use crate::host::os::wan;
 use crate::model::protocol::relay::{DIAL_BACK_PREFIX, REQUEST_PREFIX};
 use crate::proxy::context::Context;
+use crate::proxy::net::liveness::Keepalive;
 use crate::proxy::net::socket;
 use crate::proxy::poller::{READ_WRITE, Tag};
 use crate::proxy::slab::{Key, Slab, TimerQueue, earliest};
@@ -153,14 +153,11 @@ impl Tunnels {
             log::debug!("node {node} has too many tunnels to this node");
             return self.close_tunnel(cx, key);
         }
-        peer.last_received_at = cx.now;
+        peer.health.on_received(cx.now);
         (tunnel.node, tunnel.verified_at, tunnel.state) = (Some(node), cx.now, State::Idle);
         let path = tunnel.path;
-        if peer.paths.crosses_nat() {
-            wan::enable_keepalive(tunnel.fd.as_fd());
-        } else if let Err(errno) = socket::enable_keepalive(tunnel.fd.as_fd()) {
-            log::debug!("cannot enable keepalive on a tunnel: {errno}");
-        }
+        let keepalive = if peer.paths.crosses_nat() { Keepalive::NAT } else { Keepalive::DEFAULT };
+        log_err!(debug, keepalive.enable(tunnel.fd.as_fd()), "cannot enable keepalive on a tunnel");
         self.handshakes.finish(&mut self.tunnels, key);
         if is_outgoing {
             peer.connecting -= 1;

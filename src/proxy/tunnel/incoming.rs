@@ -144,7 +144,7 @@ mod tests {
             table.insert_overlay(OverlayRoute::Task { address, network, task, node }).unwrap();
         }
         let mut routes = Routes::default();
-        routes.update(table, 1);
+        routes.update(table, 1, 0);
         let target = Target::Address { network, address: [10, 0, 0, 4].into(), port: 53 };
         let is_allowed =
             |host: &u8| may_claim(&routes, node, target, ([10, 0, 0, *host], 9).into());

@@ -9,7 +9,8 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`stream`] | the interface for flows: opens, uses and closes streams, and reports events |
-//! | [`pool`] | outgoing tunnels: assigns them to streams, reconnects and checks their health |
+//! | [`pool`] | outgoing tunnels: assigns them to streams, and reconnects |
+//! | [`health`] | pings nodes with open streams, and resets the streams of dead ones |
 //! | [`paths`] | chooses between direct and relayed tunnels if a node is outbound-only |
 //! | [`relay`] | connections to and from outbound-only workers |
 //! | [`incoming`] | authorizes the streams that other nodes request |
@@ -28,6 +29,7 @@ mod credentials;
 mod fairness;
 mod frames;
 mod handshake;
+mod health;
 mod incoming;
 mod paths;
 mod pool;
@@ -45,6 +47,7 @@ use self::connection::{Buffers, State, Tunnel};
 use self::credentials::TunnelCredentials;
 use self::fairness::ClientShares;
 use self::handshake::Handshakes;
+use self::health::Health;
 use self::paths::Paths;
 use self::pool::QueuedRequest;
 use self::relay::Relay;
@@ -89,6 +92,7 @@ pub(super) struct Tunnels {
     /// The tunnel that continues once `events` is empty, and the reads that it has used.
     paused: Option<(Key, usize)>,
     health_check_at: Option<u64>,
+    has_lost_node: bool,
     /// The earliest `reconnect_at` of all peers.
     reconnect_at: Option<u64>,
 }
@@ -116,7 +120,9 @@ struct Peer {
     /// The number of incoming tunnels.
     incoming: usize,
     shares: ClientShares,
-    last_received_at: u64,
+    health: Health,
+    /// When the newest connection attempt started.
+    dialed_at: u64,
     backoff_us: u64,
     reconnect_at: Option<u64>,
     /// Streams that the node has accepted since this process started.
@@ -323,7 +329,7 @@ impl Tunnels {
         while let Some(key) = self.idle_timers.pop_expired(&mut self.tunnels, cx.now) {
             let Some(tunnel) = self.tunnels.get(key) else { continue };
             let peer = tunnel.node.and_then(|node| self.peers.get(&node));
-            let is_spare = peer.is_some_and(|peer| peer.idle.len() <= 1 && peer.needs_spare());
+            let is_spare = peer.is_some_and(|peer| peer.idle == [key] && peer.needs_spare());
             if tunnel.state == State::Idle && tunnel.is_relayed() {
                 // Renew even the spare, which would keep a draining relay alive.
                 self.replace(cx, key);

@@ -97,15 +97,18 @@ impl Paths {
         self.candidates.extend(relays.map(|relay| Path::Relayed(*relay)));
     }
 
-    /// The attempts to start when the pool lacks `missing` tunnels.
-    fn plan(&mut self, missing: usize, now: u64) -> Vec<Path> {
-        let untried = self.candidates.iter().copied().filter(|path| !self.attempts.contains(path));
+    /// The attempts to start when the pool lacks `missing` tunnels. If those in progress are
+    /// `stalled`, each path in use gets another one.
+    fn plan(&mut self, missing: usize, stalled: bool, now: u64) -> Vec<Path> {
+        let attempts = if stalled { &[] } else { self.attempts.as_slice() };
+        let untried = self.candidates.iter().copied().filter(|path| !attempts.contains(path));
         let Some(chosen) = self.chosen else {
             self.probe_at = now + PROBE_INTERVAL_US;
             return untried.filter(|_| missing > 0).collect();
         };
         let started = self.attempts.iter().filter(|path| **path == chosen).count();
-        let mut plan = vec![chosen; missing.min(ATTEMPTS_MAX).saturating_sub(started)];
+        let count = missing.min(ATTEMPTS_MAX).saturating_sub(started);
+        let mut plan = vec![chosen; count.max(usize::from(stalled && missing > 0))];
         if self.probe_at <= now {
             self.probe_at = now + PROBE_INTERVAL_US;
             plan.extend(untried.filter(|path| path.cost() < chosen.cost()));
@@ -144,9 +147,12 @@ impl Paths {
 
 impl Tunnels {
     /// Starts the connection attempts for `missing` tunnels to a peer that has candidates.
-    pub(super) fn dial_paths(&mut self, cx: &Context, node: NodeId, missing: usize) {
+    pub(super) fn dial_paths(&mut self, cx: &Context, node: NodeId, missing: usize, stalled: bool) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let (plan, mut failed) = (peer.paths.plan(missing, cx.now), Vec::new());
+        let (plan, mut failed) = (peer.paths.plan(missing, stalled, cx.now), Vec::new());
+        if !plan.is_empty() {
+            peer.dialed_at = cx.now;
+        }
         // Count all attempts first, so that an early failure does not look like the last one.
         peer.paths.attempts.extend(&plan);
         peer.connecting += plan.len();
@@ -278,14 +284,16 @@ mod tests {
     #[test]
     fn dead_direct_path_delays_no_attempt_and_is_probed_later() {
         let ((mut paths, direct), relayed) = (lan_peer(), Path::Relayed(RELAY));
-        paths.attempts = paths.plan(50, 0);
+        paths.attempts = paths.plan(50, false, 0);
         assert_eq!(paths.attempts, [direct, relayed]);
+        assert_eq!(paths.plan(50, false, 0), []);
+        assert_eq!(paths.plan(50, true, 0), [direct, relayed]);
         assert!(paths.on_connected(relayed));
-        assert_eq!(paths.plan(50, 1), [relayed; ATTEMPTS_MAX]);
+        assert_eq!(paths.plan(50, false, 1), [relayed; ATTEMPTS_MAX]);
         paths.end_attempt(direct);
-        assert_eq!(paths.plan(1, PROBE_INTERVAL_US - 1), [relayed]);
-        assert_eq!(paths.plan(1, PROBE_INTERVAL_US), [relayed, direct]);
+        assert_eq!(paths.plan(1, false, PROBE_INTERVAL_US - 1), [relayed]);
+        assert_eq!(paths.plan(1, false, PROBE_INTERVAL_US), [relayed, direct]);
         assert!(paths.on_connected(direct) && !paths.on_connected(relayed));
-        assert_eq!(paths.plan(1, 3 * PROBE_INTERVAL_US), [direct]);
+        assert_eq!(paths.plan(1, false, 3 * PROBE_INTERVAL_US), [direct]);
     }
 }

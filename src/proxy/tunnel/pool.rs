@@ -6,33 +6,32 @@
 //! # Dead tunnels
 //!
 //! A route update that changes a node's address closes the tunnels to the old one. If a tunnel
-//! turns out to be dead (a reset, or OPEN unacknowledged for 2 to 4 s), the proxy closes all idle
-//! tunnels to that node and gives the client a new one.
+//! turns out to be dead before the response to OPEN, the proxy closes all idle tunnels to that node
+//! and gives the client a new one.
 //!
-//! If a node with open streams sends nothing, the proxy pings it every 2 s over an idle tunnel.
-//! Without a response it resets the streams after 10 s, or after 3 s if the routes no longer
-//! include the node. A draining proxy has no idle tunnel and relies on TCP keepalive.
+//! # After an outage
 //!
-//! A relay acknowledges data that may never arrive, so a relayed tunnel counts as dead if OPEN has
-//! no response for 2 to 4 s.
+//! TCP's retransmission backoff grows with the length of an outage, and a new stream must not wait
+//! for it. The pool therefore assigns no tunnel that is stalled, and does not count on a connection
+//! attempt that is.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use super::connection::{State, Tunnel};
+use super::health::HEALTH_INTERVAL_US;
 use super::paths::Path;
 use super::stream::StreamStatus;
 use super::tls::Tls;
 use super::{IDLE_TIMEOUT_US, Peer, Tunnels};
 use crate::base::id::NodeId;
-use crate::host::os::wan;
 use crate::model::protocol::tunnel::{ControlFrame, Open};
 use crate::proxy::context::Context;
 use crate::proxy::net::socket;
 use crate::proxy::slab::{Key, earliest};
 
-/// Maximum concurrent connection attempts per node.
+/// Maximum concurrent connection attempts per node, apart from those that replace stalled ones.
 const CONNECTING_MAX: usize = 16;
 
 /// Maximum tunnels to one node. Further streams wait for an idle tunnel, up to the dial timeout.
@@ -45,15 +44,11 @@ const DEFERRED_SCAN_MAX: usize = 16;
 const BACKOFF_US_MIN: u64 = 250_000;
 const BACKOFF_US_MAX: u64 = 30_000_000;
 
-/// Interval of the health check for nodes with streams. The check pings a node that has sent
-/// nothing for this long.
-pub(super) const HEALTH_INTERVAL_US: u64 = 2_000_000;
+/// The longest backoff while the node has open streams, whose health check needs a tunnel.
+const BUSY_BACKOFF_US_MAX: u64 = 1_000_000;
 
-/// Timeout after which an unresponsive node's streams are reset.
-pub(super) const PEER_TIMEOUT_US: u64 = 10_000_000;
-
-/// The shorter timeout for a node that has left the routes.
-const UNLISTED_PEER_TIMEOUT_US: u64 = 3_000_000;
+/// An idle tunnel or a connection attempt is stalled after this long without a response.
+pub(super) const STALLED_AFTER_US: u64 = 500_000;
 
 /// A stream that waits for a tunnel. It may have been closed since.
 #[derive(Debug)]
@@ -97,10 +92,10 @@ impl Tunnels {
             let Some(tunnel) = self.tunnels.get_mut(key) else { continue };
             stream.tunnel = Some(key);
             tunnel.start_stream(request.stream, &request.open);
-            (tunnel.counted_client, tunnel.opened_at) = (request.client, cx.now);
+            (tunnel.counted_client, tunnel.sent_at) = (request.client, cx.now);
             if peer.busy == 0 {
                 // No traffic was expected until now, so restart the timeout.
-                peer.last_received_at = cx.now;
+                peer.health.on_received(cx.now);
             }
             peer.busy += 1;
             peer.shares.add(request.client);
@@ -119,13 +114,16 @@ impl Tunnels {
         {
             let spare = usize::from(peer.needs_spare() && !cx.draining);
             let missing = (peer.queue.len() + spare).saturating_sub(peer.idle.len());
+            let is_stalled = !peer.queue.is_empty() && cx.now - peer.dialed_at > STALLED_AFTER_US;
             if peer.paths.crosses_nat() {
                 let missing = missing.min(OUTGOING_MAX.saturating_sub(peer.outgoing));
-                return self.dial_paths(cx, node, missing);
+                return self.dial_paths(cx, node, missing, is_stalled);
             }
-            if peer.connecting >= missing.min(CONNECTING_MAX) || peer.outgoing >= OUTGOING_MAX {
+            let connecting = if is_stalled { 0 } else { peer.connecting };
+            if connecting >= missing.min(CONNECTING_MAX) || peer.outgoing >= OUTGOING_MAX {
                 return;
             }
+            peer.dialed_at = cx.now;
             // A draining proxy freed the buffers with its last tunnel.
             self.buffers.allocate();
             let tunnel = Tls::client(Arc::clone(&credentials.client), node).ok().and_then(|tls| {
@@ -145,12 +143,32 @@ impl Tunnels {
     pub(super) fn add_to_pool(&mut self, cx: &Context, key: Key) {
         let Some(node) = self.tunnels.get(key).and_then(|tunnel| tunnel.node) else { return };
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        if self.tunnels.get(key).is_some_and(|tunnel| !peer.paths.may_reuse(tunnel, cx.now)) {
+        let Some(tunnel) = self.tunnels.get_mut(key) else { return };
+        if !peer.paths.may_reuse(tunnel, cx.now) {
             return self.replace(cx, key);
         }
+        tunnel.sent_at = cx.now;
         peer.idle.push(key);
         self.idle_timers.push(&mut self.tunnels, key, cx.now + IDLE_TIMEOUT_US);
         self.assign_tunnels(cx, node);
+    }
+
+    /// Removes stalled tunnels from the pool until the next one is usable, and returns whether there
+    /// were any. They stay open until the idle timeout, because they may still have to deliver the
+    /// end of their last stream.
+    pub(super) fn retire_stalled(&mut self, cx: &Context, node: NodeId) -> bool {
+        let Some(peer) = self.peers.get_mut(&node) else { return false };
+        let is_stalled = |tunnel: &Tunnel| {
+            cx.now - tunnel.sent_at > STALLED_AFTER_US
+                && (tunnel.awaits_ping || socket::unacknowledged(tunnel.fd.as_fd()) > 0)
+        };
+        let count = peer.idle.len();
+        while let Some(key) = peer.idle.pop_if(|key| self.tunnels.get(*key).is_some_and(is_stalled))
+        {
+            self.idle_timers.remove(&mut self.tunnels, key);
+            self.idle_timers.push(&mut self.tunnels, key, cx.now + IDLE_TIMEOUT_US);
+        }
+        peer.idle.len() < count
     }
 
     /// Records that the peer has accepted this node, and resets the reconnect backoff.
@@ -170,7 +188,7 @@ impl Tunnels {
         self.close_tunnel(cx, key);
     }
 
-    fn replace_outgoing(&mut self, cx: &Context, is_stale: impl Fn(&Tunnel) -> bool) {
+    pub(super) fn replace_outgoing(&mut self, cx: &Context, is_stale: impl Fn(&Tunnel) -> bool) {
         let stale =
             self.tunnels.iter().filter(|(_, tunnel)| tunnel.is_outgoing() && is_stale(tunnel));
         for key in stale.map(|(key, _)| key).collect::<Vec<_>>() {
@@ -208,8 +226,8 @@ impl Tunnels {
             return;
         };
         if peer.needs_spare() && peer.idle.is_empty() {
-            peer.reconnect_at =
-                Some(cx.now + peer.backoff_us.clamp(BACKOFF_US_MIN, BACKOFF_US_MAX));
+            let max = if peer.busy > 0 { BUSY_BACKOFF_US_MAX } else { BACKOFF_US_MAX };
+            peer.reconnect_at = Some(cx.now + peer.backoff_us.clamp(BACKOFF_US_MIN, max));
             peer.backoff_us = (peer.backoff_us * 2).clamp(BACKOFF_US_MIN, BACKOFF_US_MAX);
             self.reconnect_at = earliest(self.reconnect_at, peer.reconnect_at);
         }
@@ -230,45 +248,6 @@ impl Tunnels {
         }
         for node in expired {
             self.fill_pool(cx, node);
-        }
-    }
-
-    /// Pings nodes that have sent nothing recently, and resets the streams of those that time out.
-    pub(super) fn check_health(&mut self, cx: &Context) {
-        // Replace tunnels whose OPEN request has no TCP acknowledgement. This happens, for example,
-        // after this node's address has changed.
-        self.replace_outgoing(cx, |tunnel| {
-            match tunnel.state {
-                State::Opening => {
-                    cx.now - tunnel.opened_at > HEALTH_INTERVAL_US
-                        && (tunnel.is_relayed() || socket::unacknowledged(tunnel.fd.as_fd()) > 0)
-                }
-                // NAT can drop the mapping of one tunnel while the node responds on others.
-                State::Open => tunnel.path.is_some() && wan::is_dead(tunnel.fd.as_fd()),
-                _ => false,
-            }
-        });
-        let mut dead = Vec::new();
-        for (node, peer) in self.peers.iter().filter(|(_, peer)| peer.busy > 0) {
-            self.health_check_at = Some(cx.now + HEALTH_INTERVAL_US);
-            if peer.idle.is_empty() && (cx.draining || peer.outgoing >= OUTGOING_MAX) {
-                // A ping needs an idle tunnel and none can be opened, so rely on TCP keepalive.
-                continue;
-            }
-            let quiet_us = cx.now.saturating_sub(peer.last_received_at);
-            let timeout =
-                if peer.address.is_some() { PEER_TIMEOUT_US } else { UNLISTED_PEER_TIMEOUT_US };
-            if quiet_us >= timeout {
-                dead.push(*node);
-            } else if quiet_us >= HEALTH_INTERVAL_US
-                && let Some(tunnel) = peer.idle.last().and_then(|key| self.tunnels.get_mut(*key))
-            {
-                tunnel.send_frame(ControlFrame::Ping, &mut self.buffers);
-            }
-        }
-        for node in dead {
-            log::warn!("node {node} does not respond: resetting its streams");
-            self.close_where(cx, |tunnel| tunnel.node == Some(node));
         }
     }
 }

@@ -66,15 +66,16 @@ pub(crate) enum StreamStatus {
 }
 
 impl Tunnels {
-    /// Requests a stream to a task on `node` for the flow `owner`. An event reports the result.
-    /// Returns `None` without an address for the node or without credentials.
+    /// Requests a stream to a task on `node` for the flow `owner`. An event reports the result;
+    /// without an owner, poll [`Self::is_accepted`]. Returns `None` without an address for the
+    /// node or without credentials.
     ///
     /// `client_address` may cost a system call, so it is only called when the node is busy enough
     /// for fairness to matter.
     pub(crate) fn open_stream(
         &mut self,
         cx: &Context,
-        owner: Key,
+        owner: Option<Key>,
         node: NodeId,
         open: Open,
         client_address: impl FnOnce() -> Option<SocketAddr>,
@@ -91,8 +92,9 @@ impl Tunnels {
                 queue.retain(|request| self.streams.get(request.stream).is_some());
             }
         }
-        let stream = self.streams.insert(Stream { owner: Some(owner), tunnel: None });
+        let stream = self.streams.insert(Stream { owner, tunnel: None });
         peer.queue.push_back(QueuedRequest { stream, open, client });
+        self.retire_stalled(cx, node);
         self.assign_tunnels(cx, node);
         self.fill_pool(cx, node);
         Some(stream)
@@ -128,7 +130,13 @@ impl Tunnels {
         self.tunnel_key(stream).is_some()
     }
 
-    fn tunnel_key(&self, stream: Key) -> Option<Key> {
+    /// Whether the remote task has accepted the stream.
+    pub(crate) fn is_accepted(&self, stream: Key) -> bool {
+        let tunnel = self.tunnel_key(stream).and_then(|key| self.tunnels.get(key));
+        tunnel.is_some_and(|tunnel| tunnel.state == State::Open)
+    }
+
+    pub(super) fn tunnel_key(&self, stream: Key) -> Option<Key> {
         self.streams.get(stream)?.tunnel
     }
 

@@ -23,7 +23,7 @@ const UPLINK_TIMEOUT_US: u64 = 5_000_000;
 
 /// Exponential backoff for redialling an uplink.
 const BACKOFF_US_MIN: u64 = 100_000;
-const BACKOFF_US_MAX: u64 = 5_000_000;
+const BACKOFF_US_MAX: u64 = 1_000_000;
 
 /// When to dial the uplink to one relay.
 #[derive(Debug)]
@@ -123,6 +123,7 @@ impl Relay {
             (Purpose::Uplink { relay, .. }, Frame::Accepted) => {
                 log::info!("connected to relay {relay}");
                 connection.purpose = Purpose::Uplink { relay, accepted: true };
+                connection.accepted_at = Some(cx.now);
                 connection.deadline = cx.now + UPLINK_TIMEOUT_US;
                 connection.ping_at = Some(cx.now + PING_INTERVAL_US);
                 self.wake_at(cx.now + PING_INTERVAL_US);

@@ -23,6 +23,8 @@ pub(super) struct Connection {
     pub(super) purpose: Purpose,
     /// When the connection times out.
     pub(super) deadline: u64,
+    /// When an uplink was accepted.
+    pub(super) accepted_at: Option<u64>,
     /// When an uplink sends its next ping.
     pub(super) ping_at: Option<u64>,
     /// The TCP handshake is complete.
@@ -40,6 +42,7 @@ impl Connection {
             socket: socket.into(),
             purpose,
             deadline,
+            accepted_at: None,
             ping_at: None,
             connected: purpose == Purpose::Unauthenticated,
             tls: None,

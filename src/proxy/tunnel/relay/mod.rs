@@ -292,7 +292,11 @@ impl Relay {
 
     /// Handles timeouts, pings and redials.
     pub(super) fn on_timers(&mut self, cx: &Context, credentials: &TunnelCredentials) {
-        self.splices.on_timers(cx.now);
+        if self.splices.next_deadline().is_some_and(|at| at <= cx.now) {
+            let uplinks = (self.connections.iter())
+                .filter_map(|(_, it)| Some((it.purpose.node()?, it.accepted_at?)));
+            self.splices.scan(cx.now, &uplinks.collect());
+        }
         if self.timer_at.take_if(|deadline| *deadline <= cx.now).is_none() {
             return;
         }

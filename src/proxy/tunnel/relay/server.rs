@@ -128,6 +128,7 @@ impl Relay {
         }
         let Some(connection) = self.connections.get_mut(key) else { return Ok(()) };
         connection.purpose = Purpose::WorkerUplink { worker };
+        connection.accepted_at = Some(cx.now);
         connection.deadline = cx.now + UPLINK_TIMEOUT_US;
         self.uplinks.insert(worker, key);
         connection.send(Frame::Accepted)?;

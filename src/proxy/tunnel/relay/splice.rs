@@ -1,17 +1,19 @@
 //! Forwards bytes between two sockets without looking at them.
 //!
 //! A splice propagates EOF in each direction and closes when either socket fails. The TLS session
-//! inside it detects truncation. Keepalive finds a dead peer on an idle socket, and a periodic scan
-//! finds one that has stopped acknowledging data.
+//! inside it detects truncation. A splice outlasts an outage of a node. If the node has an uplink
+//! again and a socket stays silent, a periodic scan concludes that NAT has dropped its mapping.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{Shutdown, shutdown};
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::host::os::wan;
 use crate::proxy::context::Context;
+use crate::proxy::net::liveness::{self, Keepalive};
 use crate::proxy::net::pump::{BufferPool, Pump, Step};
 use crate::proxy::net::socket;
 use crate::proxy::poller::{READ_WRITE, Tag};
@@ -21,13 +23,13 @@ use crate::proxy::slab::{Key, Slab};
 const SPLICES_MAX: usize = 8_192;
 
 /// Interval of the scan for dead peers.
-const SCAN_INTERVAL_US: u64 = 10_000_000;
+const SCAN_INTERVAL_US: u64 = 3_000_000;
 
 const INTEREST: EpollFlags = READ_WRITE.union(EpollFlags::EPOLLRDHUP);
 
 #[derive(Debug)]
 pub(super) struct Splice {
-    /// The nodes whose removal closes the splice.
+    /// The node at each socket. Its removal closes the splice.
     pub(super) nodes: [NodeId; 2],
     sockets: [OwnedFd; 2],
     /// Each pump reads the socket with the same index.
@@ -61,7 +63,7 @@ impl Splices {
             return;
         }
         for socket in &sockets {
-            wan::enable_keepalive(socket.as_fd());
+            log_err!(debug, Keepalive::NAT.enable(socket.as_fd()), "cannot enable keepalive");
             wan::limit_unsent(socket.as_fd());
         }
         let key = self.splices.insert(Splice { nodes, sockets, pumps: Default::default() });
@@ -121,10 +123,14 @@ impl Splices {
         self.scan_at
     }
 
-    pub(super) fn on_timers(&mut self, now: u64) {
-        if self.scan_at.is_some_and(|at| at <= now) {
-            self.scan_at = Some(now + SCAN_INTERVAL_US);
-            self.close_where(|splice| splice.sockets.iter().any(|it| wan::is_dead(it.as_fd())));
-        }
+    /// Resets the splices with a dead socket. `uplinks` has the time at which the current uplink of
+    /// each node was accepted.
+    pub(super) fn scan(&mut self, now: u64, uplinks: &BTreeMap<NodeId, u64>) {
+        self.scan_at = Some(now + SCAN_INTERVAL_US);
+        self.close_where(|splice| {
+            splice.sockets.iter().zip(splice.nodes).any(|(socket, node)| {
+                liveness::is_dead(socket.as_fd(), uplinks.get(&node).map_or(0, |at| now - at))
+            })
+        });
     }
 }

@@ -13,7 +13,8 @@ use crate::base::id::TaskId;
 use crate::model::protocol::route::Backend;
 use crate::model::protocol::tunnel::ControlFrame;
 use crate::proxy::routing::Target;
-use crate::proxy::tunnel::pool::{HEALTH_INTERVAL_US, PEER_TIMEOUT_US};
+use crate::proxy::tunnel::health::{HEALTH_INTERVAL_US, PEER_TIMEOUT_US};
+use crate::proxy::tunnel::pool::STALLED_AFTER_US;
 
 const SERVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 9);
 const NETWORK: NetworkId = NetworkId::new(1);
@@ -41,7 +42,7 @@ impl Proxy {
         let service =
             OverlayRoute::Service { address: SERVICE_ADDRESS, network: NETWORK, backends };
         table.insert_overlay(service).unwrap();
-        proxy.cx.routes.update(table, 1);
+        proxy.cx.routes.update(table, 1, 0);
         (proxy, silent)
     }
 
@@ -83,6 +84,7 @@ fn draining_proxy_keeps_streams_open_past_the_peer_timeout() {
         proxy.tunnels.peers.insert(NODES[1], busy_peer());
         let (_, _user) = proxy.add_stream(client, State::Open);
         proxy.cx.draining = draining;
+        proxy.check_health_after(HEALTH_INTERVAL_US);
         proxy.check_health_after(PEER_TIMEOUT_US);
         assert_eq!(proxy.tunnel_keys().len(), usize::from(stays_open));
     }
@@ -155,9 +157,12 @@ fn idle_stream_survives_while_its_connection_is_readable() {
         local.event(client, EpollFlags::EPOLLIN);
         assert!(local.tunnel(client).is_some());
     }
-    // Without responses, the tunnel is closed.
-    for _ in 0..2 * PEER_TIMEOUT_US / HEALTH_INTERVAL_US {
-        local.check_health_after(HEALTH_INTERVAL_US);
+    // Without responses, the tunnel lasts for five minutes.
+    for (seconds, stays_open) in [(304, true), (10, false)] {
+        for _ in 0..seconds * 1_000_000 / HEALTH_INTERVAL_US {
+            local.check_health_after(HEALTH_INTERVAL_US);
+        }
+        assert_eq!(local.tunnel(client).is_some(), stays_open);
     }
     assert!(local.tunnels.is_empty());
 }
@@ -220,4 +225,34 @@ fn flow_waits_for_a_new_tunnel_when_idle_tunnels_are_broken() {
     proxy.event(proxy.tunnel_of(flow).unwrap(), READ_ALL | EpollFlags::EPOLLHUP);
     assert_eq!(proxy.tunnel_of(flow), None, "the flow must wait for a new tunnel");
     assert!(proxy.tunnels.peers[&NODES[1]].connecting > 0);
+}
+
+/// The unread bytes of a socket pair stand in for data that TCP has to retransmit.
+#[test]
+fn stream_gets_no_tunnel_that_is_stalled() {
+    for (unacknowledged, awaits_ping) in [(false, false), (true, false), (false, true)] {
+        let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
+        let (key, _server) = proxy.add_idle_tunnel();
+        proxy.tunnels.tunnels[key].awaits_ping = awaits_ping;
+        if unacknowledged {
+            send_frames(&mut proxy.tunnels.tunnels[key], &[ControlFrame::Fin.encode()]);
+        }
+        proxy.cx.now += 2 * STALLED_AFTER_US;
+        let flow = proxy.connect();
+        assert_eq!(proxy.tunnel_of(flow).is_none(), unacknowledged || awaits_ping);
+        assert!(proxy.tunnel(key).is_some(), "the tunnel must still deliver its data");
+    }
+}
+
+#[test]
+fn stream_does_not_wait_for_a_stalled_connection_attempt() {
+    for (age_us, attempts) in [(STALLED_AFTER_US / 2, 1), (2 * STALLED_AFTER_US, 2)] {
+        let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
+        let first = proxy.connect();
+        proxy.tcp.disconnect(&mut proxy.cx, &mut proxy.tunnels, first);
+        proxy.tunnels.peers.get_mut(&NODES[1]).unwrap().queue.clear();
+        proxy.cx.now += age_us;
+        proxy.connect();
+        assert_eq!(proxy.tunnels.peers[&NODES[1]].connecting, attempts);
+    }
 }

@@ -2,6 +2,7 @@
 //! they open sockets in the network namespaces of real tasks.
 
 mod combinations;
+mod outages;
 mod switches;
 mod udp;
 

@@ -27,7 +27,7 @@ fn cluster() -> (Cluster, Task, Task) {
     (cluster, client, server)
 }
 
-fn request(to: Ipv4Addr, timeout: Duration) -> io::Result<()> {
+pub(super) fn request(to: Ipv4Addr, timeout: Duration) -> io::Result<()> {
     let mut stream = TcpStream::connect_timeout(&(to, 80).into(), timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
@@ -53,7 +53,7 @@ fn wait_for_connections(cluster: &Cluster, count: u32) {
 }
 
 /// Both ends of a connection through the server's virtual IP.
-fn connect(client: &Task, server: &Task, port: u16) -> [TcpStream; 2] {
+pub(super) fn connect(client: &Task, server: &Task, port: u16) -> [TcpStream; 2] {
     let listener = in_netns(&server.netns, || TcpListener::bind(("0.0.0.0", port)).unwrap());
     let to = SocketAddr::from((server.vips[0], port));
     let stream = in_netns(&client.netns, || TcpStream::connect_timeout(&to, WAIT_TIMEOUT).unwrap());
@@ -62,7 +62,7 @@ fn connect(client: &Task, server: &Task, port: u16) -> [TcpStream; 2] {
     ends
 }
 
-fn exchange([client, server]: &[TcpStream; 2]) {
+pub(super) fn exchange([client, server]: &[TcpStream; 2]) {
     for (mut from, mut to) in [(server, client), (client, server)] {
         from.write_all(b"?").unwrap();
         to.read_exact(&mut [0]).unwrap();

@@ -281,6 +281,12 @@ impl Internet {
         run(&format!("link set home{home} down"));
     }
 
+    pub(super) fn reconnect_home(&self, home: u8) {
+        enter(&self.public);
+        run(&format!("link set home{home} up"));
+        run(&format!("route add 203.0.113.{}/28 dev home{home}", 16 * home));
+    }
+
     /// Drops all packets of a public node, as a power cut does.
     pub(super) fn disconnect_node(&self, node: usize) {
         self.enter(node);

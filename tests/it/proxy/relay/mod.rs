@@ -103,6 +103,28 @@ fn changed_nat_mapping_resets_old_connections_and_admits_new_ones() {
 }
 
 #[test]
+fn connections_survive_an_outage_of_a_home() {
+    in_namespace(|| {
+        const PAIRS: [(usize, usize); 4] = [(0, 1), (1, 0), (2, 1), (1, 2)];
+        let internet = Internet::new(&[Manager, Home(0), Home(1)], Link::default());
+        let open_all = || PAIRS.map(|(from, to)| internet.open(from, to));
+        let (mut idle, mut busy) = (open_all(), open_all());
+        internet.disconnect_home(0);
+        busy.iter_mut().for_each(|stream| stream.write_all(b"hey").unwrap());
+        std::thread::sleep(Duration::from_secs(40));
+        internet.reconnect_home(0);
+        let returned = Instant::now();
+        open_all();
+        println!("new connections were served after {:?}", returned.elapsed());
+        for stream in &mut busy {
+            stream.set_read_timeout(Some(3 * TIMEOUT)).unwrap();
+            assert_eq!(read_name(stream, 3).unwrap(), "hey");
+        }
+        idle.iter_mut().for_each(|stream| assert_echoes(stream, 100));
+    });
+}
+
+#[test]
 fn next_relay_is_used_when_one_loses_power() {
     in_namespace(|| {
         let mut internet = Internet::new(&[Manager, Manager, Home(0), Home(1)], Link::default());

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Publishes UDP port 53 with one task on node 1, on both nodes.
-fn publish_datagrams(lan: &mut Lan, addr: SocketAddr) {
+pub(super) fn publish_datagrams(lan: &mut Lan, addr: SocketAddr) {
     for node in [0, 1] {
         let mut table = RouteTable::new();
         let task_node = (node == 0).then(|| lan.nodes[1].id);

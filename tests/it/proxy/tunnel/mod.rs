@@ -4,6 +4,7 @@
 mod changes;
 mod datagrams;
 mod hostile;
+mod outages;
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -65,25 +66,30 @@ impl Lan {
         ip(&["link", "set", "br0", "up"]);
         let mut lan = Self { bridge, authority, nodes: Vec::new() };
         for at in 0..count {
-            setns(&lan.bridge, CloneFlags::CLONE_NEWNET).unwrap();
-            let port = format!("port{at}");
-            ip(&["link", "add", &port, "type", "veth", "peer", "name", "eth0"]);
-            ip(&["link", "set", &port, "master", "br0", "up"]);
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            let namespace = File::open(THREAD_NETNS).unwrap();
-            let path = format!("/proc/{}/fd/{}", std::process::id(), { namespace.as_raw_fd() });
-            setns(&lan.bridge, CloneFlags::CLONE_NEWNET).unwrap();
-            ip(&["link", "set", "eth0", "netns", &path]);
-            setns(&namespace, CloneFlags::CLONE_NEWNET).unwrap();
-            ip(&["link", "set", "lo", "up"]);
-            ip(&["addr", "add", &format!("{}/24", ip_of(at)), "dev", "eth0"]);
-            ip(&["link", "set", "eth0", "up"]);
-            let id = NodeId::new(at as u128 + 1);
-            let mut proxy = ProxyFixture::new();
-            proxy.dataplane().set_identity(Some(identity(&lan.authority, id)));
-            lan.nodes.push(Node { id, ip: ip_of(at), namespace, proxy });
+            lan.nodes.push(lan.start_node(at));
         }
         lan
+    }
+
+    /// Creates a node on the bridge, and enters its network namespace.
+    fn start_node(&self, at: usize) -> Node {
+        setns(&self.bridge, CloneFlags::CLONE_NEWNET).unwrap();
+        let port = format!("port{at}");
+        ip(&["link", "add", &port, "type", "veth", "peer", "name", "eth0"]);
+        ip(&["link", "set", &port, "master", "br0", "up"]);
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        let namespace = File::open(THREAD_NETNS).unwrap();
+        let path = format!("/proc/{}/fd/{}", std::process::id(), { namespace.as_raw_fd() });
+        setns(&self.bridge, CloneFlags::CLONE_NEWNET).unwrap();
+        ip(&["link", "set", "eth0", "netns", &path]);
+        setns(&namespace, CloneFlags::CLONE_NEWNET).unwrap();
+        ip(&["link", "set", "lo", "up"]);
+        ip(&["addr", "add", &format!("{}/24", ip_of(at)), "dev", "eth0"]);
+        ip(&["link", "set", "eth0", "up"]);
+        let id = NodeId::new(at as u128 + 1);
+        let mut proxy = ProxyFixture::new();
+        proxy.dataplane().set_identity(Some(identity(&self.authority, id)));
+        Node { id, ip: ip_of(at), namespace, proxy }
     }
 
     /// Moves this thread into the node's network namespace.
@@ -305,6 +311,8 @@ fn node_link_failure_affects_only_its_accepted_connections() {
         for _ in 0..20 {
             assert_eq!(name_at("127.0.0.1:80").unwrap(), "two");
         }
+        let replacement = echo_task("127.0.0.3:0", "new");
+        lan.publish(0, &[(0, replacement), (2, two)]);
         for (stream, name) in open.iter_mut().zip(names) {
             match stream.write_all(b"hey").and_then(|()| read_name(stream, 3)) {
                 Ok(message) => assert_eq!((message.as_str(), name.as_str()), ("hey", "two")),
@@ -354,6 +362,9 @@ fn only_requests_accepted_by_the_lost_node_fail() {
         ip(&["link", "set", "port1", "down"]);
         std::thread::sleep(Duration::from_secs(1));
         drop(work);
+        lan.enter(0);
+        let replacement = echo_task("127.0.0.3:0", "new");
+        lan.publish(0, &[(0, replacement), (2, two)]);
         let (mut ones, mut failed) = (0, 0);
         for client in clients {
             let (more, lost) = client.join().unwrap();
