@@ -21,6 +21,7 @@ use skep::host::install::systemd;
 use skep::host::install::uninstall::BinaryOutcome;
 use skep::host::install::upgrade::Upgraded;
 use skep::host::net::address;
+use skep::host::os::code_lock::lock_used_code;
 use skep::host::os::heap::{self, Heap};
 use skep::model::cluster::FEATURE_LEVEL;
 
@@ -50,7 +51,7 @@ fn main() -> ExitCode {
         return print_and_exit(usage);
     }
     if raw.first().is_some_and(|subcommand| subcommand == "shim") {
-        return skep::shim::run(raw.into_iter().skip(1));
+        return skep::shim::run(raw.into_iter().skip(1), lock_used_code);
     }
     let mut args = Vec::new();
     for arg in raw {

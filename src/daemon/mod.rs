@@ -121,6 +121,7 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
 fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> Result<(), Fatal> {
     let options = &config.options;
     log_err!(warn, os::process::raise_nofile_limit(), "cannot raise the limit of open files");
+    os::code_lock::lock_used_code();
     lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
     let host = Arc::new(Host::open(config)?);
     let mut metrics_listener = bind_metrics(options)?;

@@ -25,6 +25,7 @@ use crate::base::id::TaskId;
 use crate::base::sync::Mutex;
 use crate::host::flag_help;
 use crate::host::net::Names;
+use crate::host::os::code_lock::lock_used_code;
 use crate::host::os::log_repeats::Repeats;
 use crate::host::os::seqpacket::{ControlError, Deadline, listen_at};
 use crate::model::protocol::control::{BUILD_CHARS_MAX, PortError};
@@ -257,6 +258,7 @@ fn serve(args: &Args, ready: impl FnOnce()) -> Result<(), StartError> {
     }
     let result = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ);
     log_err!(debug, result, "cannot set oom_score_adj");
+    lock_used_code();
     let mut cx =
         Context::new(raise_limits(args)?).map_err(syscall_error("create an epoll instance"))?;
     let redirect = Redirect::new(&mut cx, args.data_root.as_deref().map(Names::new));

@@ -89,9 +89,11 @@ enum SetupError {
     System { operation: &'static str, source: nix::errno::Errno },
 }
 
-/// Runs the `skep shim` subcommand with the arguments after it.
+/// Runs the `skep shim` subcommand with the arguments after it. A container's shim calls
+/// `lock_code` once it has forked, because it must forward logs and enforce its lease even while
+/// memory is short.
 #[must_use]
-pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub fn run(args: impl IntoIterator<Item = OsString>, lock_code: fn()) -> ExitCode {
     let mut args = args.into_iter().peekable();
     if args.next_if(|arg| arg == "exec").is_some() {
         return exec::run(args);
@@ -104,7 +106,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
     match set_up(args) {
         Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(container)) => container.run(),
+        Ok(Some(container)) => {
+            lock_code();
+            container.run()
+        }
         Err(err) => {
             report_to_daemon(&err.to_string());
             ExitCode::FAILURE

@@ -20,6 +20,7 @@ mod busybox;
 mod cli;
 mod client;
 mod cluster;
+mod code_lock;
 mod compose;
 mod config_file;
 mod crash_recovery;

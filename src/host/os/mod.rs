@@ -4,6 +4,7 @@ pub mod cgroup_home;
 pub mod child;
 pub mod clock;
 pub(crate) mod clock_steps;
+pub mod code_lock;
 pub mod device_events;
 pub(crate) mod docker;
 pub mod entropy;
