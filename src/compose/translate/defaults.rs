@@ -9,9 +9,7 @@ use crate::model::compose_labels::{
     CONFIG_FILES, CONTAINER_NAME, DEPENDS_ON, ONE_OFF, PROJECT, SERVICE,
 };
 use crate::model::engine::service::PortConfig;
-
-/// Docker restarts a container after 100 ms. Each restart here also writes to the managers' disks.
-const RESTART_DELAY_NANOS: i64 = 1_000_000_000;
+use crate::model::service::RestartPolicy;
 
 /// Adds Compose's labels and defaults to the service that the file calls `key`.
 pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service) {
@@ -44,7 +42,7 @@ pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service)
     spec.labels.insert(DEPENDS_ON.to_owned(), dependencies.join(","));
 
     let restart = spec.task_template.restart_policy.get_or_insert_default();
-    restart.delay.get_or_insert(RESTART_DELAY_NANOS);
+    restart.delay.get_or_insert(RestartPolicy::COMPOSE_DELAY.as_nanos().cast_signed());
     let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
     for port in ports.iter_mut().filter(|port| has_default_source(port)) {
         "client".clone_into(&mut port.source);

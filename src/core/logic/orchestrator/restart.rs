@@ -30,6 +30,10 @@ pub(super) const PREDECESSOR_STOP_TIMEOUT: Span = Span::from_secs(60);
 /// A task that ran this long does not count as an early exit.
 const STABLE_AFTER: Span = Span::from_secs(10);
 
+/// The same for a task that fails under the default delay. A restart writes about 0.7 MB, so a
+/// failure every 12 s would cost gigabytes a day.
+const STABLE_AFTER_FAILURE: Span = Span::from_secs(60);
+
 /// Consecutive early exits before the backoff starts.
 pub(super) const FAILURES_BEFORE_BACKOFF: usize = 3;
 
@@ -191,18 +195,22 @@ fn exited_early(task: &Task, service: &Service, exited: Wall) -> bool {
     }
     let started_at = task.not_before.unwrap_or_default().max(task.meta.created);
     let ran = exited.0.saturating_sub(started_at.0);
-    is_early_exit(&task.spec.restart, task.status.state, Some(Span(ran)))
+    is_early_exit(task, task.status.state, Some(Span(ran)))
 }
 
 /// Whether exiting in `state` after running for `ran` (`None`: never started) counts toward the
 /// backoff. A service with a longer delay than the default runs periodically, so its successful
 /// exits do not count.
-pub(crate) fn is_early_exit(policy: &RestartPolicy, state: TaskState, ran: Option<Span>) -> bool {
-    let is_early = ran.is_none_or(|ran| ran < STABLE_AFTER);
+pub(crate) fn is_early_exit(task: &Task, state: TaskState, ran: Option<Span>) -> bool {
+    let policy = &task.spec.restart;
+    let is_within = |limit| ran.is_none_or(|ran| ran < limit);
     match state {
         TaskState::Rejected => true,
-        TaskState::Failed => is_early,
-        TaskState::Complete => is_early && policy.delay <= RestartPolicy::default().delay,
+        TaskState::Failed if has_default_pace(task) => is_within(STABLE_AFTER_FAILURE),
+        TaskState::Failed => is_within(STABLE_AFTER),
+        TaskState::Complete => {
+            is_within(STABLE_AFTER) && policy.delay <= RestartPolicy::default().delay
+        }
         TaskState::New
         | TaskState::Pending
         | TaskState::Assigned
@@ -215,6 +223,15 @@ pub(crate) fn is_early_exit(policy: &RestartPolicy, state: TaskState, ran: Optio
         | TaskState::Remove
         | TaskState::Orphaned => false,
     }
+}
+
+/// Whether the user has chosen neither a delay nor a limit of attempts. A backoff could keep the
+/// attempts from ever reaching their limit within its window.
+fn has_default_pace(task: &Task) -> bool {
+    let policy = &task.spec.restart;
+    let default = RestartPolicy::default().delay;
+    let default = if task.is_from_compose() { RestartPolicy::COMPOSE_DELAY } else { default };
+    policy.delay == default && policy.max_attempts == 0
 }
 
 /// The delay that the task was created with.
@@ -292,6 +309,38 @@ pub(super) fn promote(
                     service_state.start_times.remove(id);
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+    use crate::model::fixture;
+
+    #[test]
+    fn only_failures_under_the_default_policy_count_for_a_minute() {
+        use TaskState::{Complete, Failed};
+        // Compose, delay, maximum attempts, final state, and the run time that no longer counts.
+        for case @ (compose, delay, max_attempts, state, stable_after) in [
+            (false, 5, 0, Failed, 60),
+            (true, 1, 0, Failed, 60),
+            (false, 1, 0, Failed, 10),
+            (true, 5, 0, Failed, 10),
+            (false, 5, 9, Failed, 10),
+            (false, 5, 0, Complete, 10),
+            (true, 1, 0, Complete, 10),
+        ] {
+            let mut task = fixture::task();
+            let spec = &mut task.spec;
+            (spec.restart.delay, spec.restart.max_attempts) =
+                (Span::from_secs(delay), max_attempts);
+            for label in [PROJECT, SERVICE, ONE_OFF].into_iter().filter(|_| compose) {
+                spec.container.labels.insert(label.to_owned(), "False".to_owned());
+            }
+            let counts = |seconds| is_early_exit(&task, state, Some(Span::from_secs(seconds)));
+            assert!(counts(stable_after - 1) && !counts(stable_after), "{case:?}");
         }
     }
 }

@@ -399,7 +399,7 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
 /// Number of consecutive early exits, including this task's.
 fn failures(state: &TaskMachine, chain: Option<&RestartChain>) -> u32 {
     let ran = state.started_at.map(|time| state.ended_at.unwrap_or(time).since(time));
-    let early = is_early_exit(&state.task.spec.restart, state.status.state, ran);
+    let early = is_early_exit(&state.task, state.status.state, ran);
     if early { chain.map_or(0, |chain| chain.failures).saturating_add(1) } else { 0 }
 }
 

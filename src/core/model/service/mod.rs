@@ -452,6 +452,12 @@ pub struct RestartPolicy {
     pub window: Span,
 }
 
+impl RestartPolicy {
+    /// The default delay under Compose. Docker restarts a container after 100 ms, but each restart
+    /// here also writes to the managers' disks.
+    pub const COMPOSE_DELAY: Span = Span::from_secs(1);
+}
+
 impl Default for RestartPolicy {
     fn default() -> Self {
         Self {
