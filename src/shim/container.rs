@@ -374,7 +374,9 @@ impl Container {
                 }
                 Request::Start => self.start(client),
                 Request::Signal { number } => {
+                    let is_new = self.lease.as_mut().is_none_or(|it| it.admit_signal(number));
                     let result = match number {
+                        _ if !is_new => Ok(()),
                         nix::libc::SIGKILL if self.runc.is_some() => self.kill_all(),
                         _ => self.signal(number),
                     };

@@ -6,6 +6,10 @@
 //! request. Renewals therefore wake no shim. An endless lease sets no timer, so the daemon contacts
 //! all shims before such a lease gets an expiry.
 //!
+//! The container may run for its own extension beyond that expiry. A working daemon stops it at the
+//! same time as the shim. Many programs abort their shutdown on a second stop signal, so only the
+//! first of the two is delivered.
+//!
 //! The timer uses `CLOCK_BOOTTIME`, which keeps running during suspend, as the managers' timeout
 //! does.
 
@@ -32,6 +36,8 @@ pub(super) struct LeaseConfig {
     pub(super) stop_signal: i32,
     /// Between the stop signal and SIGKILL.
     pub(super) grace_us: u64,
+    /// Added to the expiry in the file.
+    pub(super) extension_us: u64,
 }
 
 /// The action to take on the container.
@@ -86,6 +92,8 @@ pub(super) struct Lease {
     file: File,
     timer: TimerFd,
     state: LeaseState,
+    /// When a daemon last sent the stop signal.
+    signalled_at: Option<u64>,
 }
 
 impl Lease {
@@ -95,7 +103,7 @@ impl Lease {
         let flags = TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK;
         let timer =
             TimerFd::new(ClockId::CLOCK_BOOTTIME, flags).map_err(context("create a timer"))?;
-        Ok(Self { config, file, timer, state: LeaseState::Valid { until: 0 } })
+        Ok(Self { config, file, timer, state: LeaseState::Valid { until: 0 }, signalled_at: None })
     }
 
     pub(super) const fn stop_signal(&self) -> i32 {
@@ -112,6 +120,15 @@ impl Lease {
         !matches!(self.state, LeaseState::Valid { .. })
     }
 
+    /// Records a signal from the daemon. Returns false if the shim has already sent it.
+    pub(super) fn admit_signal(&mut self, number: i32) -> bool {
+        if number != self.config.stop_signal || number == nix::libc::SIGKILL {
+            return true;
+        }
+        self.signalled_at = Some(now_us());
+        !self.is_expired()
+    }
+
     /// Whether a container may be started now.
     pub(super) fn allows_start(&self) -> bool {
         !self.is_expired() && self.read().is_some_and(|until| now_us() < until)
@@ -119,9 +136,11 @@ impl Lease {
 
     /// Returns the action due for a running container, and rearms the timer.
     pub(super) fn check(&mut self) -> LeaseAction {
-        let action = self.state.advance(now_us(), self.read(), self.config.grace_us);
+        let (now, grace) = (now_us(), self.config.grace_us);
+        let action = self.state.advance(now, self.read(), grace);
         self.set_timer(self.state.next_deadline());
-        action
+        let is_stopping = self.signalled_at.is_some_and(|at| now < at.saturating_add(grace));
+        if action == LeaseAction::Stop && is_stopping { LeaseAction::Nothing } else { action }
     }
 
     /// Disarms the timer while no container is running.
@@ -129,11 +148,13 @@ impl Lease {
         self.set_timer(None);
     }
 
+    /// The expiry for this container. [`LEASE_ENDLESS`] stays endless, because the sum saturates.
     fn read(&self) -> Option<u64> {
         let mut bytes = [0; LEASE_BYTES];
-        (0..READ_ATTEMPTS_MAX).find_map(|_| {
+        let until = (0..READ_ATTEMPTS_MAX).find_map(|_| {
             self.file.read_exact_at(&mut bytes, 0).ok().and_then(|()| decode_lease(&bytes))
-        })
+        })?;
+        Some(until.saturating_add(self.config.extension_us))
     }
 
     fn set_timer(&self, at: Option<u64>) {

@@ -176,6 +176,8 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
             bytes: it.size.bytes,
         }),
         can_copy: status.can_copy,
+        stop_after: status.stop_after.map(Span::as_nanos),
+        kill_after: status.kill_after.map(Span::as_nanos),
         problem: status.problem,
         error: record.error.clone(),
     }

@@ -3,6 +3,7 @@
 use super::field::Field;
 use super::{
     Scope, addresses, build, container, defaults, deploy, mounts, networks, payloads, sharing,
+    standby,
 };
 use crate::base::collections::BTreeSet;
 use crate::compose::stack::{Condition, Defaults, Dependency, LABEL_IMAGE, ResolveImage, Service};
@@ -71,9 +72,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     let is_job = mode.replicated_job.is_some() || mode.global_job.is_some();
     let rollout = |key| deploy::update_config(&deploy.as_ref()?.get(key)?, is_job);
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
-    // Otherwise the service would restart for its lease just after its first start.
-    let fails_over = standbys.iter().any(|it| it.request.settings.failover_after.is_some());
-    let on_disconnect = on_disconnect.or(fails_over.then_some("stop"));
+    labels.extend(standby::failover_label(&standbys));
     let endpoint_mode =
         deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
     let restart_policy = deploy::restart_policy(field, is_job, scope.defaults);

@@ -1,9 +1,11 @@
 //! `x-skep.standby` of a volume or a mount.
 
 use super::field::Field;
+use crate::base::time::Span;
 use crate::compose::node::Value;
 use crate::compose::stack::Standby;
 use crate::model::engine::standby::{StandbyRequest, StandbySettings};
+use crate::model::lease::{LABEL_FAILOVER_AFTER, format_span};
 use crate::model::standby::Settings;
 
 /// The standby that `owner` asks for. `name` is its volume or bind source.
@@ -37,4 +39,10 @@ pub(super) fn translate(owner: &Field<'_>, name: &str) -> Option<Standby> {
         settings,
     };
     Some(Standby { origin: field.origin(), request })
+}
+
+/// The label that gives a service's first task its lease, if one of its standbys fails over.
+pub(super) fn failover_label(standbys: &[Standby]) -> Option<(String, String)> {
+    let delay = standbys.iter().filter_map(|it| it.request.settings.failover_after).min()?;
+    Some((LABEL_FAILOVER_AFTER.to_owned(), format_span(Span::from_nanos(delay))))
 }

@@ -72,6 +72,18 @@ fn check(base: &str, cases: &[(&str, &str, Value)]) {
 }
 
 #[test]
+fn a_failover_delay_becomes_a_label_and_leaves_on_disconnect_alone() {
+    let keys = "volumes: [a:/a] | volumes: {a: {x-skep: {standby: {failover_after: 2m}}}}";
+    check(
+        "",
+        &[
+            (keys, "Labels/skep.standby.failover-after", json!("2m0s")),
+            (keys, "TaskTemplate/OnDisconnect", Value::Null),
+        ],
+    );
+}
+
+#[test]
 fn container_keys() {
     let device =
         json!([{"PathOnHost": "/dev/a", "PathInContainer": "/dev/b", "CgroupPermissions": "r"}]);

@@ -20,6 +20,7 @@ pub mod floating_ip;
 pub mod host_error;
 pub mod host_path;
 pub mod image;
+pub mod lease;
 pub mod load;
 pub mod local_data;
 pub mod local_volume;

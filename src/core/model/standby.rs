@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::encoding::wire::{self, Kind, WireError};
 use super::local_data::overlaps;
 use super::restore_point::Reason;
-use super::service::{Labels, OnDisconnect};
-use super::task::Task;
+use super::service::Labels;
 use super::volume_copy::Stamp;
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
@@ -21,9 +20,6 @@ pub const LEVEL: u32 = 9;
 
 /// The most standbys in a cluster. A further one is refused.
 pub(crate) const STANDBYS_MAX: usize = 128;
-
-/// The label in [`Task::service_labels`] of a task whose data fails over automatically.
-pub(crate) const LABEL_FENCED: &str = "skep.standby.fenced";
 
 const RECORD_BYTES_MAX: usize = 64 << 10;
 const VERSION: u16 = 1;
@@ -307,14 +303,5 @@ impl Standby {
     /// When the payload is malformed or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         wire::split(bytes, RECORD_BYTES_MAX)?.0.decode(Kind::STANDBY, VERSION)
-    }
-}
-
-impl Task {
-    /// Whether the node stops the task when its lease expires.
-    #[must_use]
-    pub fn stops_on_disconnect(&self) -> bool {
-        self.spec.on_disconnect == OnDisconnect::Stop
-            || self.service_labels.contains_key(LABEL_FENCED)
     }
 }

@@ -19,8 +19,11 @@ pub const MESSAGE_PULLING: &str = "pulling the image";
 pub(crate) const MESSAGE_UNHEALTHY: &str = "unhealthy";
 
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
-/// measured on its monotonic clock.
+/// measured on its monotonic clock. A standby can extend it ([`super::lease`]).
 pub const LEASE: Span = Span::from_secs(5);
+
+/// Maximum time between the worker's stop signal and SIGKILL when a short lease expires.
+pub(crate) const LEASE_GRACE_MAX: Span = Span::from_secs(2);
 
 /// If no daemon is running, the shim enforces the lease: it sends the stop signal at expiry, and
 /// SIGKILL after the shorter of the task's grace period and this.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
-use crate::base::time::Span;
+use crate::model::lease::ShimLease;
 use crate::model::protocol::delivery::TaskFile;
 use crate::model::service::{ContainerSpec, LogDriver, Resources};
 
@@ -62,9 +62,9 @@ pub struct ContainerInputs {
     pub etc_hosts: String,
     /// The text of its `/etc/resolv.conf`; the image's own file when empty.
     pub etc_resolv_conf: String,
-    /// If set, the container must stop when the lease expires, with this grace period between the
-    /// stop signal and SIGKILL. See [`Runtime::renew_lease`](super::Runtime::renew_lease).
-    pub lease: Option<Span>,
+    /// If set, the container must stop when the lease expires. See
+    /// [`Runtime::renew_lease`](super::Runtime::renew_lease).
+    pub lease: Option<ShimLease>,
     /// Annotations of the bundle, such as the service's name.
     pub annotations: BTreeMap<String, String>,
 }

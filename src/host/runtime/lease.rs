@@ -36,8 +36,8 @@ impl Lease {
 
 impl Runtime {
     /// Lets containers with [`ContainerInputs::lease`](super::ContainerInputs::lease) run until
-    /// `CLOCK_BOOTTIME` reaches `until`, or indefinitely for `None`. Their shims stop them at the
-    /// deadline unless it is renewed.
+    /// `CLOCK_BOOTTIME` reaches `until`, or indefinitely for `None`. Unless it is renewed, their
+    /// shims stop them at that deadline plus their own extension.
     ///
     /// # Errors
     /// If the file cannot be written. The previous deadline then still applies.

@@ -180,10 +180,11 @@ impl Runtime {
         }
         pair("create-seconds", CREATE_TIMEOUT.as_secs().to_string().into());
         pair("start-seconds", START_TIMEOUT.as_secs().to_string().into());
-        if let Some(grace) = inputs.lease {
+        if let Some(lease) = inputs.lease {
             pair("lease", self.lease.path().into());
             pair("stop-signal", signals::parse(inputs.stop_signal())?.to_string().into());
-            pair("lease-grace-us", grace.0.to_string().into());
+            pair("lease-grace-us", lease.grace.0.to_string().into());
+            pair("lease-extension-us", lease.extension.0.to_string().into());
         }
         if let Some(cgroup) = self.cgroups.process_cgroup_dir(id)
             && (inputs.container.options.host_pid || inputs.pid_namespace.is_some())

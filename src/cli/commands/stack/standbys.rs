@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
 use super::services::ServicePlan;
-use crate::cli::commands::standby::{PATH, fetch, warn_if_stalled};
+use crate::cli::commands::standby::{PATH, explain_lease, fetch, warn_if_stalled};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::Diagnostics;
@@ -92,6 +92,12 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
         ctx.client.post(PATH, &request).map_err(|error| {
             plain(format!("{error}\nThe services are deployed. Fix the cause, and deploy again."))
         })?;
+        let delay = request.settings.failover_after;
+        if existing.first().and_then(|it| it.settings.failover_after) != delay {
+            let mut added = fetch(&ctx.client)?;
+            added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
+            added.first().map_or(Ok(()), |it| explain_lease(it, ctx))?;
+        }
     }
     Ok(())
 }

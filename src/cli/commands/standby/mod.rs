@@ -88,7 +88,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         max_pause: set(args.max_pause, old.max_pause)?,
         history_bytes: set(args.history_size, old.history_bytes)?,
     };
-    let fences = settings.failover_after.is_some() && old.failover_after.is_none();
+    let changes_delay = settings.failover_after != old.failover_after;
     ctx.client.post(
         PATH,
         &StandbyRequest { name: name.clone(), node: node.clone().unwrap_or_default(), settings },
@@ -103,10 +103,9 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     if added.state != "incomplete" {
         warn_if_stalled(&added, ctx)?;
     }
-    if fences {
-        ctx.print_error(
-            "Its services restart once. From then on they stop while their node reaches no leader.",
-        )?;
+    if changes_delay {
+        ctx.print_error("Its services restart once if this changes their lease.")?;
+        explain_lease(&added, ctx)?;
     }
     if !args.detach && added.state == "incomplete" {
         ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
@@ -127,6 +126,27 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         }
     }
     ctx.print_line(&name)
+}
+
+/// Says when automatic failover stops the services, and warns if they delay the failover.
+pub(super) fn explain_lease(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    let Some(delay) = standby.settings.failover_after else { return Ok(()) };
+    // An older leader does not report the times.
+    let time = standby.stop_after.map(|it| format!(" for {}", duration(Some(it))));
+    ctx.print_error(&format!(
+        "Services that use {} stop when their node has had no leader{}.",
+        names(standby),
+        time.unwrap_or_default()
+    ))?;
+    if standby.kill_after.is_none_or(|it| it <= delay) {
+        return Ok(());
+    }
+    ctx.print_error(&format!(
+        "WARNING: a failover takes {} instead of {}, because it waits for the stop grace period. \
+         To avoid that, make the failover delay at least twice that period.",
+        duration(standby.kill_after),
+        duration(Some(delay))
+    ))
 }
 
 pub(super) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {

@@ -393,8 +393,11 @@ impl Manager {
                     leader.waiting.insert(id);
                 }
             } else {
-                leader.service_states.remove(&id);
-                orchestrator::remove_all(&mut tx, id);
+                let mut state = leader.service_states.remove(&id).unwrap_or_default();
+                if let Some(at) = orchestrator::remove_all(&mut tx, id, &mut state).time() {
+                    leader.service_states.insert(id, state);
+                    leader.timers.insert(id, at);
+                }
             }
             let changes = tx.into_changes();
             if blocked && !changes.iter().all(Change::frees_space) {

@@ -209,6 +209,11 @@ impl Manager {
         let leader = &mut self.leader;
         leader.reconcile_members_at = Some(Time(0));
         leader.dirty.extend(orchestrator::affected_services(&leader.planned, id));
+        // The leases on a holder depend on the feature level of its standby's node.
+        for standby in leader.planned.standbys().iter().filter(|it| it.node == id) {
+            let tasks = leader.planned.tasks_of_node(standby.copied.holder);
+            leader.dirty.extend(tasks.map(|task| task.service));
+        }
         leader.dirty.extend(followers(&leader.planned));
         leader.dirty.extend(&leader.waiting);
     }

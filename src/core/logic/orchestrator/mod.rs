@@ -184,13 +184,19 @@ fn reconcile_slots(
     volumes::reconcile_claims(tx);
 }
 
-/// Removes the tasks of a deleted service.
-pub fn remove_all(tx: &mut Transaction<'_>, service: ServiceId) {
+/// Removes the tasks of a deleted service. Returns when to call this again.
+pub fn remove_all(
+    tx: &mut Transaction<'_>,
+    service: ServiceId,
+    service_state: &mut ServiceState,
+) -> WakeTime {
+    let mut wake = WakeTime::default();
     for id in tx.tasks_of(service) {
         tx.set_desired(id, TaskState::Remove);
         if tx.task(id).is_some_and(|task| nodes::is_node_removed(tx, task)) {
-            tx.orphan(id);
+            nodes::orphan_after_lease(tx, service_state, &mut wake, id);
         }
     }
     tx.delete_removed(service);
+    wake
 }

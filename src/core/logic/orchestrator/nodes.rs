@@ -39,7 +39,7 @@ use crate::logic::scheduler;
 use crate::logic::store::Store;
 use crate::model::node::{Availability, Node, NodeState};
 use crate::model::service::{Service, UpdateState};
-use crate::model::task::{LEASE, LEASE_MARGIN, Task, TaskState, TaskStatus};
+use crate::model::task::{Task, TaskState, TaskStatus};
 
 /// The tasks of a node that has been down this long are orphaned ([`orphan_all`]; swarmkit
 /// `dispatcher` defaultNodeDownPeriod).
@@ -134,15 +134,18 @@ pub(super) fn evict(
     }
 }
 
-/// Orphans a task of a removed node, once it no longer keeps a replacement from starting.
-fn orphan_after_lease(
+/// Orphans a task of a removed node, once it no longer keeps a replacement from starting or a
+/// standby from taking over.
+pub(super) fn orphan_after_lease(
     tx: &mut Transaction<'_>,
     service_state: &mut ServiceState,
     wake: &mut WakeTime,
     id: TaskId,
 ) {
-    // No other node takes the slot of a global task.
-    let is_awaited = !tx.service().spec.mode.is_global() && tx.task(id).is_some_and(may_hold_lease);
+    // No other node takes the slot of a global task, or of a removed service.
+    let is_awaited = tx.task(id).filter(|task| may_hold_lease(task)).is_some_and(|task| {
+        task.has_extended_lease() || tx.service_of(task).is_some_and(|it| !it.spec.mode.is_global())
+    });
     match is_awaited.then(|| lease_expiry(tx, service_state, id)).flatten() {
         Some(end) if tx.now.mono < end => wake.at(end),
         Some(_) | None => tx.orphan(id),
@@ -414,10 +417,11 @@ fn lease_expiry(
     service_state: &mut ServiceState,
     id: TaskId,
 ) -> Option<Time> {
-    let task = tx.task(id).filter(|task| task.stops_on_disconnect())?;
+    let task = tx.task(id)?;
+    let lease = task.lease()?;
     let first = *service_state.down_since.entry(id).or_insert(tx.now.mono);
     let last_contact = task.node.and_then(|node| tx.last_contact(node)).unwrap_or(first);
-    Some(last_contact + LEASE + LEASE_MARGIN)
+    Some(last_contact + lease.dead_after())
 }
 
 /// What a successor must wait for before it starts.

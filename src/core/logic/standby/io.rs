@@ -71,6 +71,10 @@ pub struct Status {
     pub duration: Span,
     /// Whether a last round is expected to succeed.
     pub can_copy: bool,
+    /// With automatic failover: after how long without a leader the first service gets its stop
+    /// signal, and the last one is killed.
+    pub stop_after: Option<Span>,
+    pub kill_after: Option<Span>,
     /// What keeps the copy from being current or usable.
     pub problem: String,
 }

@@ -17,11 +17,14 @@
 //! Kafka's set of in-sync replicas. A new leader therefore knows whether it may fail over.
 //!
 //! **Invariants:** only a complete round is published. In a failover, the claims switch only after
-//! every task on the holder has stopped or lost its lease. After a restart, a node starts no task on
-//! data with a standby until a leader has confirmed the claim.
+//! every task on the holder has stopped or lost its lease. The leases that count are those of the
+//! stored tasks, not those that the settings now ask for, so a task stays in the store while its
+//! extended lease may last. After a restart, a node starts no task on data with a standby until a
+//! leader has confirmed the claim.
 
 mod health;
 pub mod io;
+pub(crate) mod lease;
 pub(crate) mod plan;
 mod rounds;
 mod tracker;

@@ -1,15 +1,18 @@
 //! Derives from the store what a standby has to copy, and what stands in its way.
 
+use super::lease::required_lease;
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
+use crate::base::time::Span;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::store::Store;
 use crate::logic::volumes::{copy_problem, local_data, named_mounts, shared_data};
+use crate::model::lease::Lease;
 use crate::model::local_data::overlaps;
 use crate::model::node::Availability;
-use crate::model::service::Service;
+use crate::model::service::{OnDisconnect, Service};
 use crate::model::standby::{Copied, Freshness, LEVEL, Standby};
-use crate::model::task::Task;
+use crate::model::task::{LEASE, LEASE_MARGIN, Task};
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_move::GROUP_MAX;
 
@@ -31,6 +34,10 @@ pub(crate) struct Plan {
     pub(crate) running: Option<String>,
     /// The same for a task without a lease, also if only its worker may still restart it.
     pub(crate) unfenced: Option<String>,
+    /// How long after the holder's last contact each of its tasks with a lease is dead.
+    pub(crate) dead_after: Span,
+    /// The leases that new tasks of the services get.
+    pub(crate) leases: Vec<Lease>,
     /// A service that writes to one of the holder's volumes, and does not follow the claims.
     unpinned: Option<String>,
     /// The holder reports the copies that the claims name.
@@ -70,6 +77,8 @@ impl Plan {
         let service_with = |tasks: &[&Task], matches: &dyn Fn(&Task) -> bool| {
             tasks.iter().find(|it| matches(it)).map(|it| it.service_name.to_string())
         };
+        let held = tasks_on_data(store, holder, record).filter(|it| may_run(it));
+        let held = held.filter_map(Task::lease).map(Lease::dead_after);
         let damage = damage(store, holder, &data);
         let busy = conflict(store, record, holder);
         let unconfirmed = || {
@@ -95,6 +104,8 @@ impl Plan {
                 .or_else(|| check_target(store, record.node, &data, &services).err()),
             running: service_with(&users, &may_run),
             unfenced: service_with(&users, &is_unfenced),
+            dead_after: held.fold(LEASE + LEASE_MARGIN, Span::max),
+            leases: new_leases(store, record, &services),
             unpinned: service_with(&others, &is_unpinned),
             wanted: Copied { holder, data, images, freshness: record.copied.freshness },
         }
@@ -135,6 +146,34 @@ pub(crate) fn uses(service: Option<&Service>, task: &Task, record: &Standby) -> 
             .any(|it| record.covers(&it));
     };
     local_data(&service.spec, task).iter().any(|data| record.covers(&data.name))
+}
+
+/// The holder's tasks that use the data, also if an update has since removed their mount of it.
+pub(crate) fn tasks_on_data<'a>(
+    store: &'a Store,
+    holder: NodeId,
+    record: &'a Standby,
+) -> impl Iterator<Item = &'a Task> {
+    store.tasks_of_node(holder).map(AsRef::as_ref).filter(move |task: &&Task| {
+        let service = store.service(task.service).map(AsRef::as_ref);
+        task.is_assigned() && (uses(service, task, record) || uses(None, task, record))
+    })
+}
+
+/// The lease of each service's next task. Empty unless this standby fails over automatically.
+fn new_leases(store: &Store, record: &Standby, services: &[&Service]) -> Vec<Lease> {
+    if record.settings.failover_after.is_none() {
+        return Vec::new();
+    }
+    let all = store.standbys();
+    let standbys = Vec::from_iter(all.iter().filter(|it| it.shares_data(record)));
+    let lease = |service: &&Service| match service.spec.task.on_disconnect {
+        OnDisconnect::Stop => Some(Lease::short(&service.spec.task)),
+        OnDisconnect::Keep => {
+            required_lease(store, &standbys, &service.spec.task, &service.spec.labels)
+        }
+    };
+    services.iter().filter_map(lease).collect()
 }
 
 /// Whether a service uses any of the holder's data.

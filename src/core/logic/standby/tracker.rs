@@ -9,12 +9,12 @@ use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::logic::manager::io::CommandError;
 use crate::logic::volume_moves::io::Failure;
+use crate::model::lease::format_span;
 use crate::model::node::NodeState;
 use crate::model::restore_point::Reason;
 use crate::model::standby::{
     Copied, Freshness, Goal, NodeAction, Phase, Standby, StandbyCommand, Summary,
 };
-use crate::model::task::{LEASE, LEASE_MARGIN};
 use crate::model::volume_move::EPOCH_SHIFT;
 
 /// The delay before a failed job or a refused command is repeated.
@@ -230,9 +230,13 @@ impl Tracker {
         }
         let unfenced = self.plan.unfenced.as_ref().filter(|_| goal != Goal::Promotion);
         if let Some(since) = self.health.absent_since.filter(|_| unfenced.is_none()) {
-            self.waiting = Some("the unreachable node may still run the tasks".to_owned());
+            let seconds = self.plan.dead_after.0.div_ceil(Span::from_secs(1).0);
+            self.waiting = Some(format!(
+                "the unreachable node may still run the tasks, for up to {} after its last contact",
+                format_span(Span::from_secs(seconds))
+            ));
             let contact = cx.leader.last_contact(holder).unwrap_or(since);
-            if !cx.is_due(contact + LEASE + LEASE_MARGIN) {
+            if !cx.is_due(contact + self.plan.dead_after) {
                 return Vec::new();
             }
         } else if let Some(service) = self.plan.running.as_ref().or(unfenced) {
@@ -334,6 +338,8 @@ impl Tracker {
             rounds: self.rounds.count,
             duration: self.rounds.duration,
             can_copy,
+            stop_after: self.plan.leases.iter().map(|it| it.stop_after()).min(),
+            kill_after: self.plan.leases.iter().map(|it| it.kill_after()).max(),
             problem: problems.join("; "),
         }
     }

@@ -68,7 +68,7 @@ impl Worker {
                             prepare(state, now, config, &self.networks, files, self.fence, &owners)
                         }
                         ActionKind::Start => {
-                            let deadline = self.session.lease_expiry(state);
+                            let deadline = self.session.start_deadline(state);
                             Some(start(state, now, deadline))
                         }
                         ActionKind::Stop => Some(stop(state, now)),

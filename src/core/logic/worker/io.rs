@@ -182,9 +182,9 @@ pub enum Output {
     },
     /// Send a report to the manager.
     Report(Report),
-    /// Sets how long tasks with `on_disconnect=stop` may run. It is stored where the containers'
-    /// shims can enforce it without a daemon. Precedes any start that it covers, and has no
-    /// response.
+    /// Sets how long tasks with a lease may run, apart from their extensions. It is stored where
+    /// the containers' shims can enforce it without a daemon. Precedes any start that it covers,
+    /// and has no response.
     Lease {
         /// The expiry time, or `None` for no expiry.
         until: Option<Time>,

@@ -80,7 +80,6 @@ pub use self::containers::{Container, ContainerExit, Containers};
 pub use self::health::{HealthCheck, HealthReport, HealthStatus, ProbeRecord};
 pub(crate) use self::routes::DYNAMIC_PORT_ATTEMPTS_MAX;
 pub use self::routes::EPHEMERAL_PORTS;
-pub use self::session::shim_grace;
 
 /// How long after startup the proxy keeps its existing table while waiting for the first
 /// assignments.
@@ -344,7 +343,7 @@ impl Worker {
     /// Stops all tasks after the node is removed from the cluster, since no session will request
     /// it. Their logs and exit records are kept for inspection.
     fn handle_node_removed(&mut self, now: Now) {
-        self.session.start();
+        self.session.start_without_leader();
         self.table_hold_until = None;
         self.files.clear();
         self.routes

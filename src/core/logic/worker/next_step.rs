@@ -2,10 +2,6 @@
 
 use super::task_machine::{ActionKind, Desired, HostState, Stopping, TaskMachine};
 use crate::base::time::{Span, Time};
-use crate::model::task::Task;
-
-/// Time between the stop signal and SIGKILL when the spec has none.
-pub(crate) const STOP_GRACE: Span = Span::from_secs(10);
 
 /// How long to wait for the proxy to remove a task from the rotation before sending the stop
 /// signal.
@@ -109,7 +105,7 @@ fn stop(state: &TaskMachine, stopping: Stopping, now: Time, applied: u64) -> Ste
     let out_of_rotation = stopping.generation.is_some_and(|generation| applied >= generation);
     let leave_deadline = stopping.since + ROTATION_LEAVE_TIMEOUT;
     let kill_at = |at: Time| {
-        let grace_end = at + stop_grace(&state.task);
+        let grace_end = at + state.task.spec.stop_grace();
         state.kill_deadline.map_or(grace_end, |dead_by| grace_end.min(dead_by))
     };
     // An expiring lease leaves no time to wait for the proxy.
@@ -130,9 +126,4 @@ fn stop(state: &TaskMachine, stopping: Stopping, now: Time, applied: u64) -> Ste
             if now >= retry_at { Step::Act(ActionKind::Kill) } else { Step::Wait(retry_at) }
         }
     }
-}
-
-/// Time between a task's stop signal and SIGKILL.
-pub(super) fn stop_grace(task: &Task) -> Span {
-    task.spec.container.stop_grace.unwrap_or(STOP_GRACE)
 }

@@ -1,51 +1,35 @@
 //! Tracks the session with the leader and handles its absence: recovered tasks resume and leases
 //! expire.
 //!
-//! **Leases.** A task with on-disconnect=stop must be dead before the managers start a replacement,
-//! which they do [`LEASE`] + [`LEASE_MARGIN`](crate::model::task::LEASE_MARGIN) after their last
-//! contact with the node. The worker counts from when it *sent* the last request that the leader
-//! responded to, which is never later than the leader's starting point. Below, `acked` is that time
-//! and `stop_grace` is the task's grace period, capped at [`LEASE_GRACE_MAX`]:
+//! **Leases.** A task with a lease must be dead before the managers start a replacement or promote
+//! a standby. [`crate::model::lease`] has the times. The managers count from their last contact
+//! with the node. The worker counts from when it *sent* the last request that the leader responded
+//! to, which is never later. The managers' margin covers the kill itself and clock drift. A newly
+//! started daemon has had no contact, so it counts from its start.
 //!
-//! ```text
-//! acked + LEASE − grace   stop signal, without waiting for the proxy
-//! acked + LEASE           SIGKILL
-//! acked + LEASE + MARGIN  the managers may start another
-//! ```
+//! **If the daemon is dead, stalled or newly started**, the containers' shims enforce the last lease
+//! that the worker published ([`Output::Lease`]), each with its task's extension. The worker
+//! publishes none until it has reached a leader.
 //!
-//! The margin covers the kill itself and clock drift. A newly started daemon has had no contact, so
-//! it counts from its start.
-//!
-//! **If the daemon is dead or stalled**, the containers' shims enforce the last lease that the
-//! worker published ([`Output::Lease`]). The worker publishes none until it has reached a leader.
-//!
-//! ```text
-//! acked + LEASE                      stop signal by the shim
-//! acked + LEASE + LEASE_GRACE_SHIM   SIGKILL by the shim
-//! ```
-//!
-//! Shims of earlier releases do not enforce leases. A task that a daemon finds running, and that
-//! the first manager to respond does not want, may therefore already have a replacement. It is
-//! killed after its grace period, capped at [`LEASE_GRACE_MAX`].
+//! Shims of earlier releases do not enforce leases. A task with a short lease that a daemon finds
+//! running, and that the first manager to respond does not want, may therefore already have a
+//! replacement. It is killed after its grace period, capped at [`LEASE_GRACE_MAX`].
 //!
 //! A start that is delayed until the lease expires is skipped
 //! ([`Action::Start`](super::io::Action)).
 
 use super::Worker;
 use super::io::Output;
-use super::next_step::stop_grace;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::time::{Now, Span, Time};
-use crate::model::task::{LEASE, LEASE_GRACE_SHIM, Task};
+use crate::model::lease::Lease;
+use crate::model::task::{LEASE, LEASE_GRACE_MAX};
 
 /// How long after startup to wait for a manager before resuming recovered tasks.
 pub(crate) const STARTUP_HOLD: Span = Span::from_secs(2);
 
 /// After this long without a session the worker restarts tasks by itself.
 pub(crate) const LOCAL_RESTART_DELAY: Span = Span::from_secs(5);
-
-/// Maximum time between the stop signal and SIGKILL when a lease expires.
-pub(crate) const LEASE_GRACE_MAX: Span = Span::from_secs(2);
 
 /// The session with the leader.
 #[derive(Debug)]
@@ -63,11 +47,11 @@ pub(super) struct Session {
     has_reached_leader: bool,
     single_manager: bool,
     /// The lease last published to the shims by this run of the daemon.
-    lease: Option<Lease>,
+    lease: Option<Expiry>,
 }
 
-/// The time until which leased tasks may run; `None` means no limit.
-type Lease = Option<Time>;
+/// The time until which tasks with a short lease may run; `None` means no limit.
+type Expiry = Option<Time>;
 
 impl Session {
     /// Creates the initial, disconnected state.
@@ -95,8 +79,14 @@ impl Session {
 
     /// Opens a session.
     pub(super) const fn start(&mut self) {
-        (self.open, self.needs_first_report, self.has_reached_leader) = (true, true, true);
-        self.hold_until = None;
+        self.has_reached_leader = true;
+        self.start_without_leader();
+    }
+
+    /// Ends the wait for a session once the node is removed. This renews no lease, because the
+    /// leader still counts from its last contact.
+    pub(super) const fn start_without_leader(&mut self) {
+        (self.open, self.needs_first_report, self.hold_until) = (true, true, None);
     }
 
     /// True once for each session.
@@ -124,24 +114,29 @@ impl Session {
     }
 
     /// The lease to publish to the shims, if it changed.
-    fn changed_lease(&mut self) -> Option<Lease> {
+    fn changed_lease(&mut self) -> Option<Expiry> {
         let lease = (!self.single_manager).then(|| self.last_contact + LEASE);
         let changed = self.has_reached_leader && self.lease != Some(lease);
         changed.then(|| *self.lease.insert(lease))
     }
 
-    /// When the task's current lease expires, or `None` if it does not.
-    pub(super) fn lease_expiry(&self, state: &TaskMachine) -> Option<Time> {
-        (!self.single_manager && state.is_leased()).then(|| self.last_contact + LEASE)
+    /// The task's lease, if it can expire.
+    fn lease_of(&self, state: &TaskMachine) -> Option<Lease> {
+        state.task.lease().filter(|_| !self.single_manager)
     }
 
-    /// When to start stopping a task so that it is dead when its lease expires.
-    fn stop_at(&self, state: &TaskMachine) -> Option<Time> {
+    /// The time from which the task's shim would refuse to start it.
+    pub(super) fn start_deadline(&self, state: &TaskMachine) -> Option<Time> {
+        Some(self.last_contact + LEASE + self.lease_of(state)?.for_shim().extension)
+    }
+
+    /// When to send the stop signal and SIGKILL to a task, unless its lease is renewed.
+    fn stop_times(&self, state: &TaskMachine) -> Option<(Time, Time)> {
         let is_starting = state.current_action == Some(ActionKind::Start);
         let is_running = state.host == HostState::Running || is_starting;
         let live = is_running || (state.assigned && !state.is_terminal());
-        let expiry = self.lease_expiry(state).filter(|_| state.kill_deadline.is_none() && live)?;
-        Some(expiry - stop_grace(&state.task).min(LEASE_GRACE_MAX))
+        let lease = self.lease_of(state).filter(|_| state.kill_deadline.is_none() && live)?;
+        Some((self.last_contact + lease.stop_after(), self.last_contact + lease.kill_after()))
     }
 
     /// The next hold or lease deadline.
@@ -152,16 +147,10 @@ impl Session {
         let (mut has_unassigned, mut next) = (false, None);
         for state in tasks {
             has_unassigned |= !state.assigned;
-            next = self.stop_at(state).into_iter().chain(next).min();
+            next = self.stop_times(state).map(|(stop, _)| stop).into_iter().chain(next).min();
         }
         self.hold_until.filter(|_| has_unassigned).into_iter().chain(next).min()
     }
-}
-
-/// The grace period that the shim of a leased task allows between the stop signal and SIGKILL.
-#[must_use]
-pub fn shim_grace(task: &Task) -> Option<Span> {
-    task.stops_on_disconnect().then(|| stop_grace(task).min(LEASE_GRACE_SHIM))
 }
 
 impl Worker {
@@ -200,9 +189,11 @@ impl Worker {
             if hold_expired && (!state.is_leased() || state.host == HostState::Running) {
                 state.resume(now);
             }
-            if self.session.stop_at(state).is_some_and(|end| now.mono >= end) {
+            if let Some((stop, kill)) = self.session.stop_times(state)
+                && now.mono >= stop
+            {
                 state.resume(now);
-                state.kill_deadline = Some(self.session.last_contact + LEASE);
+                state.kill_deadline = Some(kill);
             }
         }
         if hold_expired {

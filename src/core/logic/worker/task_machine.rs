@@ -32,6 +32,10 @@ pub(crate) const MESSAGE_RESTARTED: &str = "restarted after reboot";
 pub(crate) const ERR_LEASE_EXPIRED: &str =
     "stopped: lost contact with the managers (on-disconnect=stop)";
 
+/// The same for an extended lease.
+const ERR_STANDBY_LEASE_EXPIRED: &str =
+    "stopped: lost contact with the managers, and its standby may take over";
+
 /// Error of a task whose shim died.
 const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the container (exit code unknown)";
 
@@ -126,8 +130,8 @@ pub(super) struct TaskMachine {
     pub(super) chain_index: Option<u32>,
     /// Set once the lease expires: the deadline by which the task must be dead. Never cleared.
     pub(super) kill_deadline: Option<Time>,
-    /// The task was running under a lease when this daemon started, and no manager has confirmed it
-    /// yet. Its lease may have expired while no daemon was running.
+    /// The task was running under a short lease when this daemon started, and no manager has
+    /// confirmed it yet. Its lease may have expired while no daemon was running.
     pub(super) lease_unconfirmed: bool,
     /// The content of the persisted record, if there is one.
     pub(super) persisted: Option<PersistedState>,
@@ -247,7 +251,7 @@ impl TaskMachine {
             }
             RecoveredContainer::Running { pid } => {
                 state.pid = *pid;
-                state.lease_unconfirmed = state.is_leased();
+                state.lease_unconfirmed = state.is_leased() && !state.task.has_extended_lease();
                 state.resume_health_checks(now.mono);
                 HostState::Running
             }
@@ -511,8 +515,13 @@ impl TaskMachine {
 
     /// The error for a stop that no manager requested, otherwise empty.
     pub(super) fn stop_err(&self) -> String {
-        let lease = self.kill_deadline.is_some() && self.task.desired <= TaskState::Complete;
-        if lease { ERR_LEASE_EXPIRED.to_owned() } else { String::new() }
+        if self.kill_deadline.is_none() || self.task.desired > TaskState::Complete {
+            String::new()
+        } else if self.task.has_extended_lease() {
+            ERR_STANDBY_LEASE_EXPIRED.to_owned()
+        } else {
+            ERR_LEASE_EXPIRED.to_owned()
+        }
     }
 
     /// Schedules a retry with exponential backoff.

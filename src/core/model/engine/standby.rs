@@ -27,6 +27,10 @@ engine! {
             last_round: Option<StandbyRound>,
             /// A promotion can begin with a last round, and then loses nothing.
             can_copy: bool,
+            /// With automatic failover: after how long without a leader the first service gets its
+            /// stop signal, and the last one is killed.
+            stop_after: Option<u64>,
+            kill_after: Option<u64>,
             /// What keeps the copy from being current or usable.
             problem: String,
             /// Why the last promotion or restore failed.

@@ -149,7 +149,15 @@ impl Mode {
     }
 }
 
+/// Time between the stop signal and SIGKILL when the spec has none.
+pub(crate) const STOP_GRACE: Span = Span::from_secs(10);
+
 impl TaskSpec {
+    /// Time between a task's stop signal and SIGKILL.
+    pub(crate) fn stop_grace(&self) -> Span {
+        self.container.stop_grace.unwrap_or(STOP_GRACE)
+    }
+
     /// Its tasks use their node's own network instead of one of their own.
     #[must_use]
     pub fn uses_host_network(&self) -> bool {

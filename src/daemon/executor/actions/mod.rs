@@ -32,7 +32,6 @@ use crate::host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtim
 use crate::host::secrets::sealed_copies::SealedCopies;
 use crate::logic::manager::io::Fence;
 use crate::logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
-use crate::logic::worker::shim_grace;
 use crate::model::image::reference::Reference;
 use crate::model::node::NodeDescription;
 use crate::model::protocol::delivery::{Content, clean_path};
@@ -212,7 +211,7 @@ impl ActionRunner {
     pub(crate) fn renew_lease(&self, until: Option<Time>) {
         let until = until.map(|until| self.clock.since_boot(until));
         let result = self.runtime.renew_lease(until);
-        log_err_chain!(error, result, "tasks with on-disconnect=stop will stop");
+        log_err_chain!(error, result, "tasks with a lease will stop");
     }
 
     fn prepare(&self, task: TaskId, prepare: &Prepare) -> Result<Outcome, StepError> {
@@ -332,7 +331,7 @@ impl ActionRunner {
                 &prepare.networks,
                 self.net.names().gateway,
             ),
-            lease: shim_grace(&prepare.task),
+            lease: prepare.task.lease().map(|lease| lease.for_shim()),
             ..self.shared_inputs(prepare)?
         })
     }

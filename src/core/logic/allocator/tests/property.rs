@@ -149,7 +149,7 @@ impl Harness {
                     Some(service) => {
                         reconcile(&mut tx, service, self.service_states.entry(id).or_default());
                     }
-                    None => remove_all(&mut tx, ServiceId::new(id)),
+                    None => _ = remove_all(&mut tx, ServiceId::new(id), &mut <_>::default()),
                 }
                 let changes = tx.into_changes();
                 changed |= !changes.is_empty();

@@ -28,6 +28,7 @@ mod move_coordinator;
 mod networks;
 mod older_store;
 mod standby;
+mod standby_lease;
 mod stopped;
 mod volume_moves;
 mod wire;

@@ -18,7 +18,7 @@ use crate::model::volume::ClaimCommand;
 
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data`, which has a current standby on pi2.
-    fn with_standby(failover_after: Option<Span>) -> Self {
+    pub(super) fn with_standby(failover_after: Option<Span>) -> Self {
         let mut swarm = Self::at_level(LEVEL, &[]);
         swarm.describe(1, vec![copy("data", 11, 0)], &[]);
         swarm.create("db", &["data"], |_| {});
@@ -28,11 +28,11 @@ impl Swarm {
         swarm
     }
 
-    fn standby(&self) -> Standby {
+    pub(super) fn standby(&self) -> Standby {
         self.0.manager.store().standbys().remove(0)
     }
 
-    fn add_standby(
+    pub(super) fn add_standby(
         &mut self,
         name: &str,
         node: u128,
@@ -43,17 +43,17 @@ impl Swarm {
         self.execute(Command::Standby(StandbyCommand::Add { name, node, settings }))
     }
 
-    fn set_freshness(&mut self, freshness: Freshness) {
+    pub(super) fn set_freshness(&mut self, freshness: Freshness) {
         let Standby { step, copied, .. } = self.standby();
         let copied = Copied { freshness, ..copied };
         self.execute(Command::Standby(StandbyCommand::Update { step, copied })).unwrap();
     }
 
-    fn begin(&mut self, goal: Goal) -> Result<(), String> {
+    pub(super) fn begin(&mut self, goal: Goal) -> Result<(), String> {
         self.execute(Command::Standby(StandbyCommand::Begin { id: self.standby().id, goal }))
     }
 
-    fn end_phase(&mut self) -> Result<(), String> {
+    pub(super) fn end_phase(&mut self) -> Result<(), String> {
         self.execute(Command::Standby(StandbyCommand::Advance { step: self.standby().step }))
     }
 
@@ -62,7 +62,7 @@ impl Swarm {
     }
 
     /// Runs a coordinator for some seconds. The nodes refuse only the action `refused`.
-    fn coordinate(
+    pub(super) fn coordinate(
         &mut self,
         coordinator: &mut Coordinator,
         seconds: u64,

@@ -7,12 +7,12 @@ use crate::logic::orchestrator::moves::{move_claims, require_moved_copies};
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::logic::orchestrator::volumes::claimed_beside;
 use crate::logic::restore::hold_reason;
-use crate::logic::standby::plan::{DISPLACED, Plan, is_used, node_name};
+use crate::logic::standby::plan::{DISPLACED, Plan, is_used, node_name, tasks_on_data};
+use crate::model::lease::Lease;
 use crate::model::node::NodeState;
 use crate::model::standby::{
     Copied, Freshness, Goal, Phase, STANDBYS_MAX, Settings, Standby, StandbyCommand,
 };
-use crate::model::task::{LEASE, LEASE_MARGIN};
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
 
@@ -242,7 +242,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
                 return abort(tx, record, problem);
             }
             let has_lease =
-                tx.last_contact(holder).is_some_and(|it| tx.now.mono < it + LEASE + LEASE_MARGIN);
+                tx.last_contact(holder).is_some_and(|it| tx.now.mono < it + plan.dead_after);
             let unfenced = plan.unfenced.filter(|_| goal != Goal::Promotion);
             if let Some(service) =
                 plan.running.filter(|_| has_lease || check_ready(tx, holder).is_ok()).or(unfenced)
@@ -268,6 +268,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
 /// Gives the standby the claims and a new generation, and releases the holder's copies.
 fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
     let (from, to) = (record.copied.holder, record.node);
+    shorten_expired_leases(tx, &record);
     let volumes = Vec::from_iter(record.copied.data.iter().filter(|it| !is_bind(it)).cloned());
     move_claims(tx, &volumes, from, to);
     require_moved_copies(tx, next_step(tx), &volumes, from, to);
@@ -294,6 +295,18 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
     let twins = Vec::from_iter(tx.standbys().iter().filter(is_twin).cloned());
     twins.into_iter().try_for_each(|it| put(tx, Standby { phase: Phase::Removing, ..it }))?;
     enter(tx, record, Phase::Publishing)
+}
+
+/// Records that the extended leases on the holder have expired. A leader that has never heard from
+/// that node would otherwise wait for them again before it starts the tasks' successors.
+fn shorten_expired_leases(tx: &mut Transaction<'_>, record: &Standby) {
+    let store = tx.store;
+    let tasks = tasks_on_data(store, record.copied.holder, record);
+    for task in tasks.filter(|it| it.has_extended_lease() && !it.status.state.is_terminal()) {
+        if let Some(task) = tx.edit(task.id) {
+            task.set_standby_lease(Some(Lease::short(&task.spec)));
+        }
+    }
 }
 
 fn abort(tx: &mut Transaction<'_>, record: Standby, mut error: String) -> Result<(), String> {

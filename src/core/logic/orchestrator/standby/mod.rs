@@ -8,26 +8,24 @@ pub(crate) use self::commands::execute;
 use super::transaction::Transaction;
 use super::volumes::problem;
 use crate::base::id::NodeId;
+use crate::logic::standby::lease::required_lease;
 use crate::logic::standby::plan::{node_name, uses};
+use crate::model::lease::Lease;
 use crate::model::node::NodeState;
-use crate::model::service::OnDisconnect;
-use crate::model::standby::{Freshness, LABEL_FENCED, Standby};
+use crate::model::standby::{Freshness, Standby};
 use crate::model::task::Task;
 use crate::model::volume::describe;
 
 /// Gives a new task a lease if its data fails over automatically.
 pub(super) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {
-    task.service_labels.remove(LABEL_FENCED);
-    if needs_fence(tx, task) {
-        task.service_labels.insert(LABEL_FENCED.to_owned(), "true".to_owned());
-    }
+    task.set_standby_lease(lease_for(tx, task));
 }
 
-/// Whether a task has to be replaced: for a promotion or a restore, or to gain or lose its lease,
-/// which its shim learns only at the start.
+/// Whether a task has to be replaced: for a promotion or a restore, or to change its lease, which
+/// its shim learns only at the start.
 pub(super) fn must_stop(tx: &Transaction<'_>, task: &Task) -> bool {
     let Some(node) = task.node.filter(|_| task.is_assigned()) else { return false };
-    let has_wrong_lease = task.service_labels.contains_key(LABEL_FENCED) != needs_fence(tx, task)
+    let has_wrong_lease = task.standby_lease() != lease_for(tx, task)
         && tx.node_state(node) == NodeState::Ready
         && !tx.service().spec.mode.is_job()
         && !tx.is_outdated(task);
@@ -97,9 +95,9 @@ pub(super) fn check_idle(tx: &Transaction<'_>, name: &str) -> Result<(), String>
     })
 }
 
-fn needs_fence(tx: &Transaction<'_>, task: &Task) -> bool {
-    task.spec.on_disconnect == OnDisconnect::Keep
-        && of_task(tx, task).any(|it| it.settings.failover_after.is_some())
+fn lease_for(tx: &Transaction<'_>, task: &Task) -> Option<Lease> {
+    let standbys = Vec::from_iter(of_task(tx, task));
+    required_lease(tx.store, &standbys, &task.spec, &tx.service().spec.labels)
 }
 
 fn of_task<'a>(tx: &'a Transaction<'_>, task: &'a Task) -> impl Iterator<Item = &'a Standby> {

@@ -148,7 +148,7 @@ impl Harness {
                     self.wake = reconcile(&mut tx, service, &mut self.service_state).wake.time();
                 }
                 None => {
-                    remove_all(&mut tx, SERVICE);
+                    remove_all(&mut tx, SERVICE, &mut <_>::default());
                     self.wake = None;
                 }
             }

@@ -10,8 +10,8 @@ use crate::logic::worker::Worker;
 use crate::logic::worker::io::{
     Action, Exit, Input, Outcome, Output, RecoveredContainer, RecoveredTask,
 };
-use crate::logic::worker::next_step::STOP_GRACE;
 use crate::model::local_data::LABEL_KEEPS_IMAGE_VOLUMES;
+use crate::model::service::STOP_GRACE;
 use crate::model::service::{Mount, MountKind};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume_copy::{ClaimedCopy, Claims};

@@ -10,7 +10,7 @@
 //! ```text
 //! assign T desired=ready port=80 hostport=8080 link=eth0 open=1 net=9 grace=3 env=K=V state=orphaned slot=2 volume=NAME
 //!          health=INTERVAL,TIMEOUT,RETRIES[,START PERIOD] leased=1 restart=none|on-failure|any delay=5 attempts=3 window=60
-//!          bind=PATH claims=PATH unhealthy=keep
+//!          bind=PATH claims=PATH unhealthy=keep failover=SECONDS
 //! decided T key=value…          the same, but not yet sent to the worker
 //! all [T…]                     sends a complete assignment set (default: all tasks)
 //! removed T (no manager has it on this node) | fence [[EPOCH.]TERM.]INDEX (of the assignments that follow)
@@ -530,7 +530,7 @@ macro_rules! scripts {
 
 scripts! {
     adopt, backoff, chain, cutoff, exits, fencing, health, health_found, health_kept, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
-    retries, stop, writers, writers_of_binds
+    retries, standby_lease, stop, writers, writers_of_binds
 }
 
 #[test]

@@ -15,11 +15,10 @@ use crate::logic::fixture;
 use crate::logic::manager::io::{Adopted, Assignments, Report};
 use crate::logic::worker::Worker;
 use crate::logic::worker::io::{Action, Input, Output, PersistedTask, Prepare, RefusedPort};
-use crate::logic::worker::session::LEASE_GRACE_MAX;
 use crate::logic::worker::session::LOCAL_RESTART_DELAY;
 use crate::model::protocol::route::ListenKey;
 use crate::model::service::{Health, OnDisconnect, Protocol, PublishMode};
-use crate::model::task::{LEASE, Task, TaskState};
+use crate::model::task::{LEASE, LEASE_GRACE_MAX, Task, TaskState};
 
 /// A random event. A task number refers to the newest member of its chain.
 #[derive(Clone, Debug)]

@@ -1,5 +1,6 @@
 //! Parsing and formatting helpers for the worker's test scripts.
 
+use crate::model::lease::Lease;
 use crate::model::local_data::DataLabels;
 use crate::model::service::{Mount, MountKind};
 use std::net::{IpAddr, Ipv4Addr};
@@ -98,6 +99,10 @@ pub(super) fn apply_options(task: &mut Task, text: &str) {
             }
             "slot" => task.slot = value.parse().unwrap(),
             "leased" => task.spec.on_disconnect = OnDisconnect::Stop,
+            "failover" => {
+                let delay = Span::from_secs(value.parse().unwrap());
+                task.set_standby_lease(Some(Lease::for_failover(&task.spec, delay)));
+            }
             "restart" => {
                 task.spec.restart.condition = match value {
                     "none" => RestartCondition::None,
