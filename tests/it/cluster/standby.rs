@@ -4,8 +4,10 @@ use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use skep::model::task::{LEASE, LEASE_MARGIN};
 
 use super::volume_moves::{assert_fails, file, run, wait_for_writer, writer_on_a_worker};
 use super::{Cluster, task_nodes};
@@ -24,20 +26,22 @@ fn wait_for_round(manager: &Node) {
     manager.wait("two rounds", || (number() >= before + 2).then_some(()));
 }
 
-fn add(cluster: &Cluster, options: &str) {
+fn add(cluster: &Cluster, options: &str) -> CommandOutput {
     run(
         &cluster.nodes[0],
         &format!("volume standby add --node {} {options} --max-pause 20s data", cluster.id(2)),
-    );
+    )
 }
 
 /// A stall can end a lease, so the task may restart more than once.
-fn add_with_failover(cluster: &Cluster) {
-    add(cluster, "--interval 1s --failover-after 10s");
+fn add_with_failover(cluster: &Cluster, delay: &str) -> CommandOutput {
+    let starts = || read(&cluster.nodes[1], "data", "log").matches("start").count();
+    let before = starts();
+    let output = add(cluster, &format!("--interval 1s --failover-after {delay}"));
     cluster.nodes[0].wait("the task restarts with a lease", || {
-        let has_restarted = read(&cluster.nodes[1], "data", "log").matches("start").count() > 1;
-        (has_restarted && standby(&cluster.nodes[0])["Problem"].is_null()).then_some(())
+        (starts() > before && standby(&cluster.nodes[0])["Problem"].is_null()).then_some(())
     });
+    output
 }
 
 fn wait_for_takeover(cluster: &Cluster) {
@@ -120,19 +124,48 @@ fn a_promotion_loses_only_the_last_writes_and_the_old_node_keeps_them() {
 fn a_failover_stops_the_writer_that_is_cut_off_first() {
     let cluster = writer_on_a_worker();
     let [manager, old, new] = &cluster.nodes[..] else { panic!("three nodes") };
-    add_with_failover(&cluster);
+    run(manager, "service update -d --no-resolve-image --stop-grace-period 8s db");
+    wait_for_writer(&cluster, 1, 2);
+    let notice = add_with_failover(&cluster, "10s").err;
+    assert!(notice.contains("has had no leader for 5s."), "{notice}");
+    assert!(notice.contains("WARNING: a failover takes 13s instead of 10s"), "{notice}");
     wait_for_round(manager);
+    // The writer does not finish its shutdown, so it uses its whole grace period.
+    fs::write(file(old, "data", "hold"), "").unwrap();
+    let cut = Instant::now();
     cluster.set_link(1, "down");
+    old.wait("the writer is killed", || old.ok(&["ps", "-q"]).is_empty().then_some(()));
+    assert!(cut.elapsed() > Duration::from_secs(10), "{:?}", cut.elapsed());
     wait_for_takeover(&cluster);
+    assert!(cut.elapsed() > Duration::from_secs(13), "{:?}", cut.elapsed());
     assert!(read(new, "data", "log").starts_with("start\nstop\n"));
-    assert_eq!(old.ok(&["ps", "-q"]), "");
+}
+
+#[test]
+fn a_writer_with_automatic_failover_outlasts_a_short_outage() {
+    let mut cluster = writer_on_a_worker();
+    let notice = add_with_failover(&cluster, "15m").err;
+    assert!(notice.contains("no leader for 10m0s.") && !notice.contains("WARNING"), "{notice}");
+    wait_for_writer(&cluster, 1, 2);
+    // Neither the worker nor, after that, the shim alone stops the task.
+    for n in [0, 1] {
+        cluster.nodes[n].kill_daemon();
+        let killed = Instant::now();
+        cluster.nodes[2].wait("the end of a short lease", || {
+            (killed.elapsed() > (LEASE + LEASE_MARGIN).as_std()).then_some(())
+        });
+    }
+    cluster.nodes[1].start_daemon();
+    cluster.nodes[0].start_daemon();
+    wait_for_round(&cluster.nodes[0]);
+    wait_for_writer(&cluster, 1, 2);
 }
 
 #[test]
 fn a_read_only_disk_fails_over() {
     let cluster = writer_on_a_worker();
     let manager = &cluster.nodes[0];
-    add_with_failover(&cluster);
+    add_with_failover(&cluster, "10s");
     let path = file(&cluster.nodes[1], "wal", "");
     run_checked(manager.command("mount").args(["-o", "bind,ro"]).args([&path, &path]));
     let failover =
@@ -240,7 +273,7 @@ fn a_node_that_has_lost_a_volume_fails_over() {
     let cluster = writer_on_a_worker();
     let [_, old, new] = &cluster.nodes[..] else { panic!("three nodes") };
     fs::write(file(old, "wal", "row"), "copied").unwrap();
-    add_with_failover(&cluster);
+    add_with_failover(&cluster, "10s");
     fs::rename(old.data_root().join("volumes/wal"), old.dir.join("lost")).unwrap();
     wait_for_takeover(&cluster);
     assert_eq!(read(new, "wal", "row"), "copied");

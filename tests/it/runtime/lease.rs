@@ -6,9 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use nix::libc;
 use nix::time::{ClockId, clock_gettime};
 use skep::base::time::Span;
 use skep::host::runtime::{ContainerInputs, DiscoveredState};
+use skep::model::lease::ShimLease;
 
 use super::{RuntimeFixture, task, wait_until};
 
@@ -26,7 +28,10 @@ fn since_boot() -> Duration {
 }
 
 fn leased(fixture: &RuntimeFixture, grace: Span, script: &str) -> ContainerInputs {
-    ContainerInputs { lease: Some(grace), ..fixture.shell(script) }
+    ContainerInputs {
+        lease: Some(ShimLease { extension: Span::ZERO, grace }),
+        ..fixture.shell(script)
+    }
 }
 
 /// Starts a container under an unlimited lease. Returns the `/proc` path of its first process once
@@ -83,4 +88,42 @@ fn container_does_not_start_with_an_expired_lease() {
     fixture.runtime().start(task(1)).unwrap();
     let exit = fixture.wait(task(1));
     assert_eq!((exit.code, exit.lease_expired), (0, false));
+}
+
+#[test]
+fn an_extended_lease_outlasts_that_of_the_node_and_delivers_one_stop_signal() {
+    let lease = ShimLease { extension: Span::from_secs(10), grace: Span::from_secs(600) };
+    let script = "trap 'echo term' TERM; trap 'echo alive' USR1; trap 'exit 7' USR2; echo begun; \
+        while :; do sleep 0.02; done";
+    for is_daemon_first in [false, true] {
+        let fixture = RuntimeFixture::new();
+        let runtime = fixture.runtime();
+        let count = |word: &str| fixture.log(task(1)).matches(word).count();
+        // Each request makes the shim read the lease. The output shows that the shell has handled
+        // the earlier signals.
+        let synchronize = || {
+            let before = count("alive");
+            runtime.signal(task(1), libc::SIGUSR1).unwrap();
+            wait_until("a response", || count("alive") > before);
+        };
+        runtime.renew_lease(Some(since_boot())).unwrap();
+        let inputs = ContainerInputs { lease: Some(lease), ..fixture.shell(script) };
+        fixture.launch(task(1), &inputs).unwrap();
+        wait_until("the first output", || count("begun") == 1);
+        synchronize();
+        assert_eq!(count("term"), 0, "stopped during the extension");
+
+        if is_daemon_first {
+            runtime.signal(task(1), libc::SIGTERM).unwrap();
+            wait_until("the daemon's stop signal", || count("term") == 1);
+        }
+        runtime.renew_lease(Some(since_boot().saturating_sub(lease.extension.as_std()))).unwrap();
+        synchronize();
+        wait_until("a stop signal", || count("term") > 0);
+        runtime.signal(task(1), libc::SIGTERM).unwrap();
+        (0..2).for_each(|_| synchronize());
+        runtime.signal(task(1), libc::SIGUSR2).unwrap();
+        let exit = fixture.wait(task(1));
+        assert_eq!((count("term"), exit.code, exit.lease_expired), (1, 7, true));
+    }
 }

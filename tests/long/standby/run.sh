@@ -102,7 +102,9 @@ SCRIPT
 
 # The services share volumes, which puts all volumes into one group.
 deploy() {
+  # A failover would wait for a grace period that is longer than half of its delay.
   local create=(service create -d --no-resolve-image --restart-delay 100ms --constraint node.role==worker
+    --stop-grace-period 5s
     --mount "type=bind,src=$shared,dst=/shared" --mount 'src=wal,dst=/wal'
     --mount "src=data,dst=$pgdata")
   on 1 node update --availability pause "pi$standby"

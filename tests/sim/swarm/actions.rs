@@ -20,6 +20,9 @@ impl World {
         record: Option<&wio::PersistedTask>,
         report_outcome: bool,
     ) {
+        if matches!(action, Action::Stop) {
+            self.invariant_a_short_outage_stops_no_task(machine, task);
+        }
         let faults = self.faults_enabled;
         let it = &self.machines[machine];
         let mono = it.clock.now(self.now).mono;
@@ -50,6 +53,12 @@ impl World {
         self.update_running(machine);
         if let Some(pid) = self.machines[machine].runtime.pid(task) {
             self.schedule_container_exit(machine, task, pid, action, behavior);
+        }
+        if let Some(until) = self.machines[machine].runtime.lease
+            && matches!(outcome, wio::Outcome::Started { .. })
+            && mono >= until
+        {
+            self.schedule_extended_leases(machine, until);
         }
         if report_outcome {
             let input = Box::new(wio::Input::ActionFinished { task, outcome });
@@ -94,11 +103,21 @@ impl World {
 
     /// Renews the lease that the shims hold.
     pub(super) fn renew_lease(&mut self, machine: usize, until: Option<Time>) {
+        self.record_outage(machine);
         let it = &mut self.machines[machine];
         it.runtime.lease = until;
         if let Some(until) = until {
             self.queue
                 .push(it.clock.true_time_at(until).max(self.now), Event::Lease(machine, until));
+        }
+    }
+
+    /// Schedules the next check of the leases that outlast the host's, which expired at `until`.
+    fn schedule_extended_leases(&mut self, machine: usize, until: Time) {
+        let it = &self.machines[machine];
+        let mono = it.clock.mono(self.now);
+        if let Some(at) = it.runtime.lease_deadlines().filter(|at| *at > mono).min() {
+            self.queue.push(it.clock.true_time_at(at).max(self.now), Event::Lease(machine, until));
         }
     }
 
@@ -108,10 +127,12 @@ impl World {
         if it.runtime.lease != Some(until) {
             return;
         }
-        if it.clock.mono(self.now) < until {
+        let mono = it.clock.mono(self.now);
+        if mono < until {
             return self.renew_lease(machine, Some(until));
         }
-        for (task, pid, grace) in it.runtime.lease_expired() {
+        for (task, pid, grace) in it.runtime.lease_expired(mono) {
+            self.invariant_a_short_outage_stops_no_task(machine, task);
             trace!(self.now, "{machine} the shim of {task} stops it");
             count(&mut self.counts, "stopped by shims", 1);
             if self.machines[machine].runtime.image(task) != "stubborn" {
@@ -121,6 +142,7 @@ impl World {
             let wait = grace + self.random_delay(5);
             self.schedule(wait, Event::Exit(machine, task, pid, 137));
         }
+        self.schedule_extended_leases(machine, until);
     }
 
     /// Starts a health probe in a running container. The image name determines the result.

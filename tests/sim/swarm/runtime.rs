@@ -6,15 +6,18 @@ use skep::base::id::TaskId;
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time, Wall};
 use skep::logic::manager::io::Fence;
+use skep::logic::worker::HealthCheck;
 use skep::logic::worker::io::{
     Action, Exit, Outcome, PersistedTask, Prepare, RecoveredContainer, RecoveredTask,
 };
-use skep::logic::worker::{HealthCheck, shim_grace};
 use skep::model::protocol::delivery::Contents;
 use skep::model::task::Task;
 
 use super::volume_disk::VolumeDisk;
 use super::volumes::volumes_of;
+
+/// The lease of a host whose daemon has written none since the boot.
+const NO_LEASE: Time = Time(0);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Container {
@@ -193,12 +196,22 @@ impl SimRuntime {
         Some(exit)
     }
 
+    /// When the shims stop the running containers that have a lease.
+    pub(crate) fn lease_deadlines(&self) -> impl Iterator<Item = Time> {
+        self.running().filter_map(|(_, task)| self.lease_deadline(task))
+    }
+
+    fn lease_deadline(&self, task: &Task) -> Option<Time> {
+        Some(self.lease? + task.lease()?.for_shim().extension)
+    }
+
     /// Handles lease expiry. Returns the containers that their shims now stop, with their grace
     /// periods.
-    pub(crate) fn lease_expired(&mut self) -> Vec<(TaskId, u32, Span)> {
+    pub(crate) fn lease_expired(&mut self, now: Time) -> Vec<(TaskId, u32, Span)> {
         let leased = self.task_dirs.iter().filter_map(|(id, dir)| {
             let Container::Running { pid } = dir.container else { return None };
-            Some((*id, pid, shim_grace(&dir.record.task)?))
+            self.lease_deadline(&dir.record.task).filter(|at| *at <= now)?;
+            Some((*id, pid, dir.record.task.lease()?.for_shim().grace))
         });
         let leased: Vec<_> = leased.collect();
         self.lease_expired.extend(leased.iter().map(|(id, ..)| *id));
@@ -207,8 +220,8 @@ impl SimRuntime {
 
     /// Whether the shim would start this task: it needs no lease, or the lease is valid.
     pub(crate) fn may_start(&self, id: TaskId, now: Time) -> bool {
-        let leased = self.task_dirs.get(&id).and_then(|it| shim_grace(&it.record.task)).is_some();
-        !leased || self.lease.is_none_or(|until| now < until)
+        let deadline = self.task_dirs.get(&id).and_then(|it| self.lease_deadline(&it.record.task));
+        deadline.is_none_or(|at| self.lease != Some(NO_LEASE) && now < at)
     }
 
     pub(crate) fn pid(&self, id: TaskId) -> Option<u32> {
@@ -221,7 +234,7 @@ impl SimRuntime {
     /// Simulates a reboot. Exit records are written only after a graceful shutdown (`graceful`).
     pub(crate) fn reboot(&mut self, graceful: bool, at: Wall) {
         self.boot += 1;
-        self.lease = Some(Time(0));
+        self.lease = Some(NO_LEASE);
         for dir in self.task_dirs.values_mut() {
             dir.network = false;
             dir.container = match &dir.container {

@@ -21,7 +21,7 @@ use crate::swarm::volumes::volume_of;
 /// How much older a copy may become with each election.
 const AGE_PER_ELECTION: Span = Span::from_secs(15);
 
-/// How long a leader may take to notice a change, and a lease to expire.
+/// How long a leader may take to notice a change, and a short lease to expire.
 const DETECTION_DELAY: Span = Span::from_secs(8);
 
 #[derive(Debug, Default)]
@@ -133,7 +133,18 @@ impl World {
 
     /// Follows the committed changes of the standbys.
     pub(in crate::swarm) fn track_standbys(&mut self) {
-        for (old, new) in std::mem::take(&mut self.reference.standby_changes) {
+        let changes = std::mem::take(&mut self.reference.standby_changes);
+        if self.scenario.standbys {
+            self.record_failover_delays(changes.iter().map(|(old, _)| old.clone()).collect());
+        }
+        for (old, new) in changes {
+            if old.settings.failover_after != new.settings.failover_after {
+                self.count(if self.is_holder_connected(&new) {
+                    "changed delays with a connected holder"
+                } else {
+                    "changed delays with an absent holder"
+                });
+            }
             let group = &mut self.standbys.groups[group_of(&new.name)];
             match (old.phase, new.phase) {
                 _ if old.step == new.step => {

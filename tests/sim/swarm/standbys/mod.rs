@@ -1,10 +1,12 @@
 //! Standby copies. The leaders run the production coordinator.
 //!
 //! This file adds the scenario's faults. [`user`] sends the commands, [`operations`] carries the
-//! coordinator's operations to the [`hosts`], and [`invariants`] follows the data.
+//! coordinator's operations to the [`hosts`], and [`invariants`] follows the data. [`leases`]
+//! checks that short outages stop no task.
 
 pub(super) mod hosts;
 mod invariants;
+mod leases;
 pub(super) mod operations;
 mod user;
 
@@ -33,6 +35,10 @@ pub(crate) const REQUIRED_EVENTS: &[&str] = &[
     "standbys that fell behind",
     "removed standbys",
     "tasks held after a restart",
+    "outages that an extended lease outlasted",
+    "stops by an extended lease",
+    "changed delays with a connected holder",
+    "changed delays with an absent holder",
 ];
 
 /// A task mounts all volumes of one group, and each of its writes goes to all of them.
@@ -46,6 +52,7 @@ pub(super) struct Standbys {
     /// Whether each running operation is cancelled, by host, incarnation and standby.
     running: BTreeMap<(usize, u64, u64), bool>,
     groups: [invariants::Group; GROUPS.len()],
+    leases: leases::Leases,
     /// When the volumes of a node are read-only. That happens once in a run.
     read_only: BTreeMap<NodeId, Range<Time>>,
     /// By host and node: the last tick at which the host was not a leader that missed the node.

@@ -23,9 +23,7 @@ impl World {
         records.retain(|it| group_of(&it.name) == group);
         let Some(record) = self.pick(&records) else { return self.add_standby(group) };
         let begin = |goal| Some(Command::Standby(StandbyCommand::Begin { id: record.id, goal }));
-        let is_holder_connected = self
-            .machine_index(record.copied.holder)
-            .is_some_and(|it| self.machines[it].has_session());
+        let is_holder_connected = self.is_holder_connected(&record);
         match self.rng.below(40) {
             0..=2 if records.len() < 2 => self.add_standby(group),
             // A removal after a failed publication gives up the data.
@@ -44,12 +42,36 @@ impl World {
             15..=30 if !is_holder_connected && record.settings.failover_after.is_none() => {
                 begin(Goal::Promotion)
             }
+            31 => Some(self.change_delay(record)),
+            32..=34 if !is_holder_connected => Some(self.change_delay(record)),
             _ => Some(Command::Read),
         }
     }
 
+    pub(super) fn is_holder_connected(&self, record: &Standby) -> bool {
+        self.machine_index(record.copied.holder).is_some_and(|it| self.machines[it].has_session())
+    }
+
+    /// Raises, lowers or removes the failover delay.
+    fn change_delay(&mut self, record: Standby) -> Command {
+        let settings = Settings { failover_after: self.random_failover_delay(), ..record.settings };
+        let (name, node) = (record.name, Some(record.node));
+        Command::Standby(StandbyCommand::Add { name, node, settings })
+    }
+
+    /// Most delays are short enough for a failover. The others give leases that outlast an outage.
+    fn random_failover_delay(&mut self) -> Option<Span> {
+        let range = if self.rng.one_in(3) { 40 } else { 8 };
+        let delay = Span::from_secs(10 + self.rng.below(range));
+        (!self.rng.one_in(4)).then_some(delay)
+    }
+
     fn create_writer(&mut self, name: &str, group: usize) -> Command {
-        let mut spec = spec(name, "run", Mode::Replicated { replicas: 1 }, 0);
+        // Only a task that ignores its stop signal runs until the end of its lease.
+        let image = if self.rng.one_in(2) { "stubborn" } else { "run" };
+        let mut spec = spec(name, image, Mode::Replicated { replicas: 1 }, 0);
+        let graces = [None, Some(1), Some(3), Some(15)];
+        spec.task.container.stop_grace = self.pick(&graces).flatten().map(Span::from_secs);
         let mount =
             |it: &&str| Mount { target: format!("/{it}"), ..volumes::mount((*it).to_owned()) };
         spec.task.container.mounts = GROUPS[group].iter().map(mount).collect();
@@ -62,10 +84,10 @@ impl World {
     /// Adds a standby, or changes the settings of the existing ones.
     fn add_standby(&mut self, group: usize) -> Option<Command> {
         let nodes = Vec::from_iter(self.machines.iter().map(|it| it.id));
-        let (interval, delay) = (1 + self.rng.below(4), 10 + self.rng.below(8));
+        let interval = 1 + self.rng.below(4);
         let settings = Settings {
             interval: Span::from_secs(interval),
-            failover_after: (!self.rng.one_in(3)).then_some(Span::from_secs(delay)),
+            failover_after: self.random_failover_delay(),
             max_age: Some(Span::from_secs(interval * (2 + self.rng.below(6)) + 2)),
             ..Settings::default()
         };
