@@ -1,0 +1,89 @@
+# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# Three emulated boards, pi1 to pi3 at 10.9.1.1 to 10.9.1.3, each with 512 MB, half a core and an SD
+# card. Source this after tests/long/lib/nodes.sh; it loads the rest of this directory.
+# SKEP names a binary instead of a release build. CARD selects a profile of card.py (default: a1).
+
+need_skep release
+. tests/long/lib/disks.sh
+. tests/long/lib/postgres.sh
+. tests/long/boards/lib/cards.sh
+. tests/long/boards/lib/cgroups.sh
+. tests/long/boards/lib/links.sh
+. tests/long/boards/lib/services.sh
+. tests/long/boards/lib/observe.sh
+
+# Starts the boards as a swarm that pi1 leads, with the images of services.sh on each.
+#   usage: start_boards one-manager|three-managers
+start_boards() {
+  local n role
+  case $1 in
+  one-manager) role=worker managers=(1) ;;
+  three-managers) role=manager managers=(1 2 3) ;;
+  *) die "unknown topology '$1': use one-manager or three-managers" ;;
+  esac
+  start_nodes 3
+  switch_configure
+  for n in "${nodes[@]}"; do
+    power_off "$n"
+    find "$swarm_dir/$n/data" -mindepth 1 -delete
+    card_create "$n"
+    board_on "$n"
+  done
+  load_board_images
+  for n in "${nodes[@]}"; do card_sync "$n"; done
+  swarm_init "$role" "$role"
+  card_profile "${CARD:-a1}" "${nodes[@]}"
+}
+
+# start_nodes starts each daemon once before its card exists.
+run_daemon() {
+  local bin=$swarm_dir/$1/data/bin
+  [ -e "$bin" ] || exec_on "$1" "$swarm_binary" "${@:2}"
+  cgroup_enter "$1"
+  PATH=$bin:$PATH exec_on "$1" "$bin/skep" "${@:2}"
+}
+
+board_is_on() { [ -e "/run/netns/$swarm_ns$1" ]; }
+
+board_on() {
+  card_mount "$1"
+  power_on "$1"
+}
+
+# Cuts the power of boards at the same moment. Their unflushed writes are lost.   usage: board_off NODE…
+board_off() {
+  local n
+  for n; do machine_cut "$n"; done
+  for n; do disk_shut_down "$n"; done
+  for n; do
+    card_reset_dirty_limit "$n"
+    power_off "$n"
+    cgroup_remove "$n"
+  done
+}
+
+stop_nodes() {
+  local n
+  stop_observers
+  card_profile fast "${nodes[@]}"
+  for n in "${nodes[@]}"; do
+    ! board_is_on "$n" || board_off "$n"
+    card_remove "$n"
+  done
+  ip netns del "${swarm_ns}b"
+}
+
+print_diagnostics() {
+  local n
+  for n in "${nodes[@]}"; do card_reset_dirty_limit "$n"; done
+  print_cluster
+}
+
+print_cluster() {
+  local n
+  for n in "${managers[@]}"; do
+    board_is_on "$n" || continue
+    on "$n" node ls && on "$n" node ps --no-trunc pi1 pi2 pi3
+    return
+  done
+}

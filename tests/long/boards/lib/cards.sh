@@ -1,0 +1,76 @@
+# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# The SD card of a board: ext4 on a loop device, whose file card.py serves slowly. The card is mounted
+# as the data root, and also holds skep and runc. Source this after tests/long/lib/disks.sh.
+
+[ -e /dev/fuse ] || not_run "this machine has no FUSE"
+/usr/bin/python3 -c 'import fusepy' 2>/dev/null || apt_get python3-fusepy
+need_packages strip:binutils
+
+# Creates a card with the profile `fast`.   usage: card_create NODE
+card_create() {
+  local dir=$swarm_dir/$1 files=$swarm_dir/card-files card=$swarm_dir/card$1
+  if [ ! -e "$files" ]; then
+    mkdir -p "$files/bin"
+    strip -o "$files/bin/skep" "$swarm_binary"
+    cp "$(command -v runc)" "$files/bin"
+  fi
+  mkdir -p "$card/fuse"
+  truncate -s 2G "$card/image"
+  mkfs.ext4 -q -b 4096 -m 0 -E lazy_itable_init=0 -d "$files" "$card/image"
+  card_profile fast "$1"
+  /usr/bin/python3 tests/long/boards/lib/card.py "$card"/{image,profile,fuse} &
+  wait_for "the card of pi$1" test -e "$card/fuse/card"
+  ln -s "$card/fuse/card" "$dir/disk"
+}
+
+# usage: card_profile fast|a1|cheap|stalling NODE…
+card_profile() {
+  local n
+  [[ $1 = @(fast|a1|cheap|stalling) ]] || die "unknown card profile '$1': use fast, a1, cheap or stalling"
+  for n in "${@:2}"; do
+    echo "$1" >"$swarm_dir/card$n/profile.new"
+    mv "$swarm_dir/card$n/profile"{.new,}
+  done
+}
+
+card_sysfs() { echo "/sys/dev/block/$(mountpoint --fs-devno "$swarm_dir/$1/data")"; }
+
+# Allows as many dirty pages as a board of 512 MB does.
+card_mount() {
+  disk_mount "$1"
+  echo 85000000 >"$(card_sysfs "$1")/bdi/max_bytes"
+  echo 1 >"$(card_sysfs "$1")/bdi/strict_limit"
+}
+
+# The next user of the loop device would inherit the limit of card_mount.
+card_reset_dirty_limit() {
+  mountpoint -q "$swarm_dir/$1/data" || return 0
+  echo 100 >"$(card_sysfs "$1")/bdi/max_ratio"
+  echo 0 >"$(card_sysfs "$1")/bdi/strict_limit"
+}
+
+card_remove() {
+  wait_for "the card of pi$1 to be unmounted" disk_is_detached "$1"
+  wait_for "the FUSE server of pi$1 to be unmounted" umount "$swarm_dir/card$1/fuse"
+}
+
+# Prints the bytes that the block layer has read from a card, or written to it.
+card_read_bytes() { awk '{ printf "%.0f\n", $3 * 512 }' "$(card_sysfs "$1")/stat"; }
+card_written_bytes() { awk '{ printf "%.0f\n", $7 * 512 }' "$(card_sysfs "$1")/stat"; }
+
+card_sync() { sync --file-system "$swarm_dir/$1/data"; }
+
+card_free_bytes() { df --block-size=1 --output=avail "$swarm_dir/$1/data" | tail -n 1; }
+
+# Takes every free block. A sync can release blocks, so this needs several files.
+card_fill() {
+  local directory=$swarm_dir/$1/data/filler size
+  mkdir -p "$directory"
+  for size in 512M 64M 4M 256K 16K 4K; do
+    card_sync "$1"
+    while fallocate -l $size "$directory/$SRANDOM" 2>/dev/null; do :; done
+  done
+  [ "$(card_free_bytes "$1")" -lt 16384 ] || die "the card of pi$1 is not full"
+}
+
+card_free() { rm -r "$swarm_dir/$1/data/filler"; }
