@@ -3,7 +3,8 @@
 #   usage: sudo tests/long/boards/run.sh [SCENARIO…] [one-manager|three-managers]      (default: all)
 #
 # SKEP names a binary instead of a release build. SHORT=1 shortens the long faults, for a first look.
-# CARD=cheap replaces the A1 cards. The time limits need an otherwise idle machine.
+# FAULT_SECONDS (default 600) is the length of stalling-cards and power-saving. CARD=cheap replaces the
+# A1 cards. The time limits need an otherwise idle machine.
 #
 # The files in scenarios/ describe the scenarios. Each gets new boards, because a cluster remembers
 # earlier faults. The script continues after a failure, and ends with a table of figures. The logs are

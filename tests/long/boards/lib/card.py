@@ -40,7 +40,7 @@ class Card(fusepy.Operations):
         self.profile = profile
         self.continues_at = -1
         self.written_since_stall = 0
-        self.stall_end = 0.0
+        self.stall_end = time.monotonic()
 
     def getattr(self, path: str, fh: int | None = None) -> dict[str, int]:
         if path == "/":
@@ -72,11 +72,14 @@ class Card(fusepy.Operations):
         time.sleep(latency + size / speed.bytes_per_second)
 
     def wait_for_gap(self) -> None:
-        """Stalls of 1 to 3 s follow each other with gaps of 0.1 s."""
+        """Stalls of 1 to 3 s follow each other with gaps of 0.1 s, whether or not anything is written."""
         now = time.monotonic()
-        if now > self.stall_end + 0.1:
-            self.stall_end = now + random.uniform(1, 3)
-        time.sleep(max(0, self.stall_end - now))
+        while now > self.stall_end + 0.1:
+            self.stall_end += 0.1 + random.uniform(1, 3)
+        if now < self.stall_end:
+            time.sleep(self.stall_end - now)
+            # A late wake-up must not shorten the gap.
+            self.stall_end = time.monotonic()
 
 
 fusepy.FUSE(

@@ -38,6 +38,7 @@ card_sysfs() { echo "/sys/dev/block/$(mountpoint --fs-devno "$swarm_dir/$1/data"
 # Allows as many dirty pages as a board of 512 MB does.
 card_mount() {
   disk_mount "$1"
+  cat "$(card_sysfs "$1")/stat" >"$swarm_dir/card$1/stat-at-boot"
   echo 85000000 >"$(card_sysfs "$1")/bdi/max_bytes"
   echo 1 >"$(card_sysfs "$1")/bdi/strict_limit"
 }
@@ -54,9 +55,15 @@ card_remove() {
   wait_for "the FUSE server of pi$1 to be unmounted" umount "$swarm_dir/card$1/fuse"
 }
 
-# Prints the bytes that the block layer has read from a card, or written to it.
-card_read_bytes() { awk '{ printf "%.0f\n", $3 * 512 }' "$(card_sysfs "$1")/stat"; }
-card_written_bytes() { awk '{ printf "%.0f\n", $7 * 512 }' "$(card_sysfs "$1")/stat"; }
+# Print the bytes that the block layer has read from a card, or written to it, since the board's boot.
+card_read_bytes() { card_counter_bytes "$1" 3; }
+card_written_bytes() { card_counter_bytes "$1" 7; }
+
+# A loop device keeps the counters of its earlier users.   usage: card_counter_bytes NODE FIELD
+card_counter_bytes() {
+  awk -v field="$2" 'NR == 1 { start = $field } END { printf "%.0f\n", ($field - start) * 512 }' \
+    "$swarm_dir/card$1/stat-at-boot" "$(card_sysfs "$1")/stat"
+}
 
 card_sync() { sync --file-system "$swarm_dir/$1/data"; }
 

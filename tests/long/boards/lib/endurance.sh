@@ -18,10 +18,9 @@ prepare_endurance() {
 }
 
 run_endurance() {
-  local seconds
-  seconds=$(duration 600 60)
-  run_commands_for "$seconds"
-  expect_at_most "elections in $seconds s" "$(elections)" 2
+  local start=$SECONDS
+  run_commands_for "${FAULT_SECONDS:-$(duration 600 60)}"
+  expect_at_most "elections in $((SECONDS - start)) s" "$(elections)" 2
   expect_no_failed_command
   expect_eventually "the client of the floating IP continues" files_grow "$swarm_dir/lan/acknowledged"
   expect_equal "reconnects through the floating IP" $(($(wc -l <"$swarm_dir/lan/db-connections") - 1)) 0

@@ -38,9 +38,7 @@ expect_no_failed_command() {
   expect_equal "failed commands, of $(wc -l <"$log")${1:+, $1}" "$(grep -vc '^ok ' "$log")" 0
 }
 
-expect_same_tasks() {
-  expect_equal "original tasks stopped" "$(stopped_tasks)" 0
-}
+expect_same_tasks() { expect_equal "original tasks stopped" "$(stopped_tasks)" 0; }
 
 # Records the counts for expect_same_connections.
 record_connections() { baseline_db=$(db_connections) baseline_mqtt=$(mqtt_connections); }

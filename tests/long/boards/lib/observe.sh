@@ -5,8 +5,9 @@ now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
 
 # Prints a service's running tasks on each board as pi1 knows them, such as 3/3/3.
 placement() {
-  on 1 service ps --filter desired-state=running --format '{{.Node}} {{.CurrentState}}' "$1" |
-    awk '$2 == "Running" { count[$1]++ } END { printf "%d/%d/%d\n", count["pi1"], count["pi2"], count["pi3"] }'
+  local tasks
+  tasks=$(on 1 service ps --filter desired-state=running --format '{{.Node}} {{.CurrentState}}' "$1") || return
+  awk '$2 == "Running" { n[$1]++ } END { printf "%d/%d/%d\n", n["pi1"], n["pi2"], n["pi3"] }' <<<"$tasks"
 }
 
 # Prints the containers that really run, from runc. One that has restarted has another PID.
@@ -43,7 +44,7 @@ down_verdicts() { count_events 1 '.Type == "node" and .Actor.Attributes["state.n
 db_connections() { wc -l <"$shared/db-connections"; }
 mqtt_connections() { grep -c 'New client connected' "$shared/mqtt.log"; }
 
-# Records the state with which the next four functions compare.
+# Records the state with which the following functions compare.
 record_baseline() {
   containers >"$swarm_dir/baseline"
   [ -s "$swarm_dir/baseline" ] || die "no container runs"
@@ -52,6 +53,8 @@ record_baseline() {
 
 stopped_tasks() { containers | comm -23 "$swarm_dir/baseline" - | wc -l; }
 new_tasks() { containers | comm -13 "$swarm_dir/baseline" - | wc -l; }
+
+# Counts Raft terms, so an election without a winner counts too.
 elections() { echo $(($(raft_term) - baseline_term)); }
 
 # Every node is ready, and as many containers run as in the baseline.
@@ -106,10 +109,10 @@ longest_gap_ms() {
     awk 'NR > 1 && $1 - last > gap { gap = $1 - last } { last = $1 } END { print gap + 0 }'
 }
 
-# Prints "ok COMMAND" or "failed COMMAND: OUTPUT".   usage: try_command NODE ARGUMENT…
+# Prints "ok COMMAND" or "failed COMMAND: status N: OUTPUT".   usage: try_command NODE ARGUMENT…
 try_command() {
   local output
-  if output=$(on "$@" 2>&1); then echo "ok pi$*"; else echo "failed pi$*: ${output//$'\n'/ }"; fi
+  if output=$(on "$@" 2>&1); then echo "ok pi$*"; else echo "failed pi$*: status $?: ${output//$'\n'/ }"; fi
 }
 
 # Runs a user's commands on each manager in turn, until $swarm_dir/commands.stop exists.
@@ -120,7 +123,7 @@ run_commands() {
     try_command "$n" config create "config$round" - <<<"$round"
     try_command "$n" service ls
     if ((round % 10 == 2)); then
-      try_command "$n" compose -p deployed -f - up -d <<<"services: {app: {image: skep/hello, environment: [ROUND=$round]}}"
+      try_command "$n" compose -p deployed -f - up -d <<<"services: {app: {image: 'web:local', environment: [ROUND=$round]}}"
     fi
     round=$((round + 1))
     sleep 1

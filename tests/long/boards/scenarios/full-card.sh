@@ -26,6 +26,7 @@ done
 lines=$(wc -l <"$swarm_dir/$full/log")
 sleep 10
 expect_at_most "log lines of the full manager in 10 s" $(($(wc -l <"$swarm_dir/$full/log") - lines)) 3
+record_baseline
 {
   try_command "$full" service ls
   try_command "$full" node ls
@@ -34,6 +35,8 @@ expect_at_most "log lines of the full manager in 10 s" $(($(wc -l <"$swarm_dir/$
   try_command "$full" system prune --force
 } >"$swarm_dir/commands"
 expect_no_failed_command "on the full manager"
+removed_tasks_stopped() { [ "$(stopped_tasks)" -ge 2 ]; }
+expect_eventually "the tasks of the removed service stop" removed_tasks_stopped
 
 card_free "$full"
 accepts_change() { echo value | on "$full" config create "after$SRANDOM" -; }

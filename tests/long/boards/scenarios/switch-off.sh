@@ -14,6 +14,7 @@ expect_equal "tasks started while the switch is off" "$(new_tasks)" 0
 switch_on
 returned=$(now_ms)
 sleep 15
+on 1 node ls || die "the manager does not respond after the switch has returned"
 
 expect_same_connections
 expect_eventually "nodes are ready, and no extra task runs" has_settled
