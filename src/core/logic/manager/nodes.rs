@@ -259,6 +259,12 @@ impl Manager {
         if self.leader.failover.is_down(id) { NodeState::Down } else { self.leader.nodes.state(id) }
     }
 
+    /// Whether a node is missing, but its tasks are not to be replaced yet.
+    #[must_use]
+    pub(crate) fn is_awaited(&self, id: NodeId) -> bool {
+        self.committed.node(id).is_some() && self.leader.nodes.state(id) == NodeState::Unknown
+    }
+
     /// When the tasks of a node that is down will be replaced. `None` if they are not waiting.
     #[must_use]
     pub(crate) fn eviction_time(&self, id: NodeId) -> Option<Time> {

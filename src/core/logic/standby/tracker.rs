@@ -164,6 +164,7 @@ impl Tracker {
             .failover_after
             .is_some_and(|delay| self.health.has_failed_for(delay, self.plan.is_needed, cx))
             && (self.record.error.is_empty() || cx.is_due(self.phase_since + FAILOVER_RETRY_DELAY))
+            && !cx.leader.is_awaited(self.record.copied.holder)
             && absence(node, cx).or_else(|| self.plan.failover_problem(&self.record)).is_none()
         {
             self.propose(StandbyCommand::Begin { id, goal: Goal::Failover }, cx);

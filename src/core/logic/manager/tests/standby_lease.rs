@@ -192,6 +192,16 @@ fn a_failover_waits_for_a_grace_period_that_is_longer_than_the_delay() {
 }
 
 #[test]
+fn a_failover_waits_for_a_late_node() {
+    let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 30, |_| {});
+    swarm.set_state(1, NodeState::Unknown);
+    swarm.coordinate(&mut Coordinator::default(), 60, None);
+    assert_eq!(swarm.standby().phase, Phase::Copying);
+    swarm.remove_holder();
+    assert!(swarm.seconds_until_takeover() <= 35);
+}
+
+#[test]
 fn a_successor_does_not_wait_for_the_lease_again_after_a_takeover() {
     let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 120, |_| {});
     swarm.restart_leader();
