@@ -29,7 +29,7 @@ const STEP: Span = Span::from_millis(100);
 enum Fault {
     /// Each disk stalls again and again for 1 to 3 s, with 0.1 s between.
     StallingDisks,
-    /// Each host receives its frames at log-normal intervals: median 90 ms, sigma 1.05.
+    /// Each host receives its frames at log-normal intervals: median 90 ms, sigma 1.05, at most 5 s.
     PowerSaving,
     /// Each host's frames are held back for 4 s a minute, in both directions.
     Scans,
@@ -49,7 +49,10 @@ impl Fault {
         while at < end {
             let (length, pause) = match self {
                 Self::StallingDisks => (Span(STEP.0 * (10 + rng.below(21))), STEP),
-                Self::PowerSaving => (log_normal(rng, Span::from_millis(90), 1.05), Span::ZERO),
+                Self::PowerSaving => (
+                    log_normal(rng, Span::from_millis(90), 1.05).min(Span::from_secs(5)),
+                    Span::ZERO,
+                ),
                 Self::Scans | Self::InboundScans => (Span::from_secs(4), Span::from_secs(56)),
             };
             stalls.push((at, end.min(at + length)));

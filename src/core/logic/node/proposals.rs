@@ -24,8 +24,12 @@ pub const BUSY: &str = "the daemon is busy: too many pending requests, try again
 /// How long a caller waits for the result of a command.
 pub const COMMAND_TIMEOUT_SECS: u64 = 30;
 
-/// How long a command is retried without a leader, if this manager does not hear from a quorum.
+/// How long a command is retried without a leader, if the quorum is lost.
 pub const LEADERLESS_TIMEOUT: Span = Span::from_secs(6);
+
+/// The quorum counts as lost after this long without its messages. It outlasts a Wi-Fi scan of this
+/// manager that is followed by one of the leader.
+const QUORUM_TIMEOUT: Span = Span::from_secs(10);
 
 /// Maximum number of pending commands. Further ones from users and managers are refused as busy.
 const PENDING_MAX: usize = 1_024;
@@ -182,7 +186,7 @@ impl Proposals {
         };
         let (now, raft) = (cx.now.mono, manager.raft());
         let expects_leader =
-            leader.or(raft.leader()).is_some() || raft.is_electing(now, LEADERLESS_TIMEOUT);
+            leader.or(raft.leader()).is_some() || raft.is_electing(now, QUORUM_TIMEOUT);
         // Only a retry with this request id can tell whether the command was applied.
         let timeout =
             if expects_leader || user.may_be_applied { RETRY_TIMEOUT } else { LEADERLESS_TIMEOUT };
