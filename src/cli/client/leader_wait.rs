@@ -79,22 +79,21 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::logic::manager::io::CommandError;
 
     #[test]
     fn only_a_command_that_has_had_a_leader_waits_for_one() {
-        let no_leader = CommandError::NotLeader { leader: None };
+        let no_leader = "rpc error: code = Unknown desc = The swarm does not have a leader.";
         // The earlier request, the error of the next one, the time left, and whether it is repeated.
         for (earlier, error, secs, is_repeated) in [
-            ("/tasks?filters=x", &no_leader, 600, true),
-            ("/tasks", &no_leader, 0, false),
-            ("/tasks", &CommandError::Unavailable, 600, false),
-            ("/info", &no_leader, 600, false),
+            ("/tasks?filters=x", no_leader, 600, true),
+            ("/tasks", no_leader, 0, false),
+            ("/tasks", "the leader was lost; the change may have been applied", 600, false),
+            ("/info", no_leader, 600, false),
         ] {
             let wait = LeaderWait::default();
             wait.retry(earlier, &|| Ok(String::new())).unwrap();
             let failure =
-                Cell::new(Some(CliError::Daemon { status: 503, message: error.to_string() }));
+                Cell::new(Some(CliError::Daemon { status: 503, message: error.to_owned() }));
             let send = || failure.take().map_or(Ok(String::new()), Err);
             let result = wait.retry_until(Instant::now() + Duration::from_secs(secs), "/x", &send);
             assert_eq!(result.is_ok(), is_repeated, "{earlier}, {error}, {secs} s");

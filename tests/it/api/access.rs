@@ -36,7 +36,7 @@ fn restricted_sockets_allow_only_their_routes() {
         ("GET /v1.24/%73warm", "403", "403"),
         ("GET /swarm/unlockkey", "403", "403"),
         ("GET /skep/backup", "403", "403"),
-        ("GET /skep/store", "403", "200"),
+        ("GET /skep/store", "403", "501"),
         ("GET /skep/restore", "403", "403"),
         ("POST /skep/restore", "403", "403"),
         ("GET /secrets", "403", "403"),
