@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn only_a_task_that_is_new_since_the_loss_is_a_replacement() {
-        let cases: [(&str, &[&[u8]], &[u8]); 8] = [
+        type Tasks = &'static [u8];
+        let cases: [(&str, &[Tasks], Tasks); 8] = [
             ("no replacement", &[&[1], &[]], &[]),
             ("a later replacement", &[&[1], &[], &[2]], &[2]),
             ("in one update", &[&[1, 2], &[2, 3]], &[3]),

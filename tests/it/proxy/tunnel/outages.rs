@@ -99,6 +99,9 @@ fn connections_are_reset_once_their_node_has_rebooted() {
         ip(&["link", "del", "port1"]);
         lan.nodes[1] = lan.start_node(1);
         lan.publish(1, &[(1, original)]);
+        // Unlike a rebooted machine, the new interface has another MAC address.
+        lan.enter(0);
+        ip(&["neigh", "flush", "dev", "eth0"]);
         assert_reset(clients, Duration::from_secs(7));
     });
 }
