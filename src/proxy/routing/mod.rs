@@ -164,8 +164,8 @@ impl Routes {
         }
     }
 
-    /// The tasks that the clients of `target` reach instead of `lost`, and that are new since it left
-    /// the routes. No connection to them is counted.
+    /// The tasks that the clients of `target` reach instead of `lost`, and that are new since it
+    /// left the routes. No connection to them is counted.
     pub(super) fn replacements(&self, target: Target, lost: TaskId) -> Vec<Picked> {
         let uncounted = |&Backend { task, addr, node }: &Backend| Picked {
             slot: BackendSlot(0),

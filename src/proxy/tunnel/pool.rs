@@ -153,9 +153,9 @@ impl Tunnels {
         self.assign_tunnels(cx, node);
     }
 
-    /// Removes stalled tunnels from the pool until the next one is usable, and returns whether there
-    /// were any. They stay open until the idle timeout, because they may still have to deliver the
-    /// end of their last stream.
+    /// Removes stalled tunnels from the pool until the next one is usable, and returns whether
+    /// there were any. They stay open until the idle timeout, because they may still have to deliver
+    /// the end of their last stream.
     pub(super) fn retire_stalled(&mut self, cx: &Context, node: NodeId) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let is_stalled = |tunnel: &Tunnel| {
