@@ -1,6 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # scenario.sh and its libraries set variables.
 # A board's frames are dropped for 2 to 30 s. It runs an application that takes 20 s to listen, which
 # must serve within 2 s of the link's return, from its original task. pi1 leads at the start.
+# After a row in which a task has moved, the later rows of that board say little.
 
 # usage: check_drop_out NODE SECONDS
 check_drop_out() {
