@@ -10,9 +10,10 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::query::Filters;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::base::collections::BTreeMap;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, ServiceId};
 use crate::logic::manager::io::View;
+use crate::model::node::NodeState;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
 
@@ -22,7 +23,7 @@ const FILTERS: [&str; 8] =
 /// `GET /tasks`.
 pub(super) fn list(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&FILTERS)?;
-    let view = api.engine.view()?;
+    let view = shut_down_replaced(api.engine.view()?);
     let services = resolve_ids(&filters, "service", |name_or_id| {
         service::lookup(&view, name_or_id).map(|service| service.id)
     })?;
@@ -54,6 +55,27 @@ pub(super) fn list(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiErro
     Ok(Reply::json(&tasks))
 }
 
+/// Shows a task on an unreachable node as shut down once its replacement runs, as Docker does. The
+/// store keeps it desired in case it returns, but programs such as Traefik would send it requests.
+fn shut_down_replaced(mut view: Arc<View>) -> Arc<View> {
+    let away = view.nodes.iter().filter(|(_, state)| *state != NodeState::Ready);
+    let away: BTreeSet<NodeId> = away.map(|(node, _)| node.id).collect();
+    if away.is_empty() {
+        return view;
+    }
+    let is_away = |task: &Task| task.node.is_some_and(|node| away.contains(&node));
+    let runs =
+        |task: &Task| task.slot > 0 && task.is_active() && task.status.state == TaskState::Running;
+    let serving = view.tasks.iter().filter(|task| runs(task) && !is_away(task));
+    let served: BTreeSet<_> = serving.map(|task| (task.service, task.slot)).collect();
+    for task in &mut Arc::make_mut(&mut view).tasks {
+        if runs(task) && is_away(task) && served.contains(&(task.service, task.slot)) {
+            Arc::make_mut(task).desired = TaskState::Shutdown;
+        }
+    }
+    view
+}
+
 const STATES: [TaskState; 14] = [
     TaskState::New,
     TaskState::Pending,
@@ -82,7 +104,7 @@ fn resolve_ids<T>(
 
 /// `GET /tasks/{id}`.
 pub(super) fn inspect(api: &Api, name_or_id: &str) -> Result<Reply, ApiError> {
-    let view = api.engine.view()?;
+    let view = shut_down_replaced(api.engine.view()?);
     let mut task = convert::task::task(lookup(&view, name_or_id)?, &view);
     api.pull_progress.annotate(api.engine.as_ref(), &view, std::slice::from_mut(&mut task));
     Ok(Reply::json(&task))

@@ -253,8 +253,8 @@ impl FailureDetector {
     }
 
     /// Detects local isolation, and returns the time of the last contact. If several nodes have
-    /// gone quiet, the local link is the likely cause. With several managers an isolated leader soon
-    /// steps down, but a sole manager would move all tasks to itself.
+    /// gone quiet, the local link is the likely cause. An isolated leader of several managers can
+    /// commit nothing, but a sole manager would move all tasks to itself.
     fn detect_isolation(&self, now: Time) -> Option<Time> {
         self.quiet_since(now).filter(|_| self.is_link_down || self.not_down().count() > 1)
     }

@@ -196,16 +196,10 @@ pub(crate) fn address(n: usize) -> String {
     format!("10.9.0.{}", n + 1)
 }
 
-/// The nodes that run the service's tasks, excluding nodes that are down and tasks that are being
-/// stopped.
+/// The nodes that run the service's tasks, excluding tasks that are being stopped.
 fn task_nodes(node: &Node, service: &str) -> Vec<String> {
-    let (tasks, nodes) = (node.tasks(service, "running").into_iter(), node.api("/nodes"));
-    let is_down = |id: &serde_json::Value| {
-        let mut nodes = nodes.as_array().into_iter().flatten();
-        nodes.any(|it| it["ID"] == *id && it["Status"]["State"] == "down")
-    };
-    let desired =
-        tasks.filter(|task| task["DesiredState"] == "running" && !is_down(&task["NodeID"]));
+    let tasks = node.tasks(service, "running").into_iter();
+    let desired = tasks.filter(|task| task["DesiredState"] == "running");
     desired.map(|task| task["NodeID"].as_str().unwrap_or_default().to_owned()).collect()
 }
 
