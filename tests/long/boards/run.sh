@@ -13,7 +13,7 @@ set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
 
-all=(control drop-outs switch-off power-cut leak crash-loop no-room standby full-card node-death stalling-cards
+all=(control drop-outs switch-off power-cut leak no-room standby full-card node-death crash-loop stalling-cards
   power-saving)
 scenarios=() topologies=()
 for argument; do
@@ -43,11 +43,11 @@ run_scenario() {
   echo "$1 $2 ($((SECONDS - start)) s): $outcome" | tee "$files.outcome"
 }
 
-# Boards mostly wait, so both topologies run side by side, as do the two ten-minute scenarios.
+# Boards mostly wait, so both topologies run side by side, as do the three ten-minute scenarios.
 # node-death measures fractions of a second, and runs alone.
 previous=
 for scenario in "${scenarios[@]}"; do
-  [ "$previous $scenario" = 'stalling-cards power-saving' ] || wait
+  [[ $previous = @(crash-loop|stalling-cards) && $scenario = @(stalling-cards|power-saving) ]] || wait
   for topology in "${topologies[@]}"; do
     run_scenario "$scenario" "$topology" &
     [ "$scenario" != node-death ] || wait

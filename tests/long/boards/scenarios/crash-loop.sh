@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # scenario.sh and its libraries set variables.
 # A Compose service on pi2 crashes every 12 s: it runs for 11 s, and Compose restarts it after 1 s.
-# The writes of ten crashes at the block layer, extrapolated, must stay below 400 MB a day on the card
-# of pi2. The figures of the other cards show what the Raft log costs a manager.
+# Its restarts back off. The writes of a day are those of the first ten crashes, plus the last one at its
+# pace. They must stay below 400 MB at the block layer of pi2. The other cards show the Raft log's cost.
 
 has_started() { [ "$(count_events 2 '.Type == "container" and .Action == "start"')" -ge "$1" ]; }
 
@@ -25,11 +25,15 @@ YAML
 
 crashes=$(duration 10 3)
 first=$(sample_after_start 2)
+previous=$(sample_after_start $((1 + crashes)))
 last=$(sample_after_start $((2 + crashes)))
 read -ra first <<<"$first"
+read -ra previous <<<"$previous"
 read -ra last <<<"$last"
-elapsed=$((last[0] - first[0]))
-record_figure "ms between crashes" $((elapsed / crashes))
-megabytes_a_day() { echo $(((last[$1] - first[$1]) * 86400 / elapsed / 1000)); }
+interval=$((last[0] - previous[0]))
+record_figure "ms between the last two crashes" $interval
+megabytes_a_day() {
+  echo $(((last[$1] - first[$1] + (last[$1] - previous[$1]) * 86400000 / interval) / 1000000))
+}
 expect_at_most "MB a day on the card of pi2" "$(megabytes_a_day 2)" 400
 for n in 1 3; do record_figure "MB a day on the card of pi$n" "$(megabytes_a_day $n)"; done
