@@ -43,7 +43,9 @@ pub(crate) fn tasks<'a>(
 
 fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
     let status = &task.status;
-    let started = status.pid != 0 || status.exit_code.is_some();
+    // A running task has no pid between a reboot and its restart.
+    let started =
+        status.pid != 0 || status.exit_code.is_some() || status.state == TaskState::Running;
     let service = view.services.iter().find(|service| service.id == task.service);
     let is_job = service.is_some_and(|service| service.job.is_some());
     json::Task {
