@@ -50,9 +50,12 @@ impl Node {
     /// Whether the node's complete report does not list the volume. Nodes report no bind sources.
     #[must_use]
     pub fn lacks_volume(&self, name: &str) -> bool {
-        let all = self.description.volumes.as_ref();
-        let is_complete = all.is_some_and(|all| all.len() < NODE_VOLUMES_MAX);
-        is_complete && !is_bind(name) && self.volume(name).is_none()
+        self.reports_all_volumes() && !is_bind(name) && self.volume(name).is_none()
+    }
+
+    #[must_use]
+    pub(crate) fn reports_all_volumes(&self) -> bool {
+        self.description.volumes.as_ref().is_some_and(|all| all.len() < NODE_VOLUMES_MAX)
     }
 
     /// The host name with control characters escaped, or the id if there is no host name.

@@ -19,8 +19,10 @@ const ACTION_DELAY: Span = Span::from_secs(2);
 const STARTING_INTERVAL: Span = Span::from_secs(10);
 const IDLE_INTERVAL: Span = Span::from_secs(60);
 
-/// A younger task's memory says nothing about the size of its service's tasks.
+/// A younger task's memory says nothing about the size of its service's tasks, unless it is large
+/// already. Such a task may not live long if its node lacks the memory.
 const MEASURABLE_AFTER: Span = Span::from_secs(10);
+const LARGE_MIB: u32 = 128;
 
 /// A task has reached its usual size after this long.
 const SETTLED_AFTER: Span = Span::from_secs(120);
@@ -74,8 +76,12 @@ impl Loads {
         let age = |id| self.first_seen.get(&id).map_or(Span::ZERO, |at| now.since(*at));
         let tasks: Vec<_> =
             running.iter().map(|it| (it.task.id, it.task.service, age(it.task.id))).collect();
-        let is_starting = tasks.iter().any(|(.., age)| *age < SETTLED_AFTER);
-        self.next_sample = Some(now + if is_starting { STARTING_INTERVAL } else { IDLE_INTERVAL });
+        let interval = match tasks.iter().map(|(.., age)| *age).min() {
+            Some(age) if age < MEASURABLE_AFTER => ACTION_DELAY,
+            Some(age) if age < SETTLED_AFTER => STARTING_INTERVAL,
+            Some(_) | None => IDLE_INTERVAL,
+        };
+        self.next_sample = Some(now + interval);
         self.is_sampling = true;
         let (host, sink) = (Arc::clone(host), self.sink.clone());
         smol::unblock(move || sink.send_blocking(measure(&host, &tasks))).detach();
@@ -106,7 +112,7 @@ fn summarize(
     let mut services: BTreeMap<ServiceId, ServiceLoad> = BTreeMap::new();
     for (service, size, age) in tasks {
         let load = services.entry(service).or_default();
-        if age >= MEASURABLE_AFTER {
+        if age >= MEASURABLE_AFTER || size >= LARGE_MIB {
             load.largest_mib = load.largest_mib.max(size);
         }
         if age >= SETTLED_AFTER {
@@ -131,6 +137,7 @@ mod tests {
         let loads = summarize(tasks.into_iter().map(|it| (it.0, it.1, Span::from_secs(it.2))));
         assert_eq!(loads[&web], ServiceLoad { largest_mib: 30, settled: 1, starting_mib: 120 });
         assert_eq!(loads[&db], ServiceLoad { largest_mib: 0, settled: 0, starting_mib: 50 });
+        assert_eq!(summarize([(db, 200, Span::ZERO)].into_iter())[&db].largest_mib, 200);
     }
 
     #[test]

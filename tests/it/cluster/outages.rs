@@ -80,8 +80,19 @@ fn a_task_leaves_a_disk_that_has_just_filled() {
     let token = manager.ok(&["join-token", "-q", "worker"]);
     worker.ok(&["join", "--token", &token, &address(0)]);
     cluster.wait_state(0, 1, "ready");
+    let set_manager = |availability| {
+        manager.ok(&["node", "update", "--availability", availability, &cluster.id(0)])
+    };
+    set_manager("pause");
+    let label = "com.docker.stack.namespace=app";
+    manager.ok(&["service", "create", "-d", "--name", "web", "--label", label, "skep/hello"]);
+    manager.wait_running("web", 1);
+    set_manager("active");
     worker.fill_disk(&worker.data_root().join("ballast"));
-    start_web(manager);
-    assert_eq!(task_nodes(manager, "web"), [cluster.id(0), cluster.id(0)]);
+    // A stack's service otherwise stays with the node of its previous task.
+    manager.ok(&["service", "update", "-d", "--force", "web"]);
+    manager.wait("the new task runs on the manager", || {
+        (task_nodes(manager, "web") == [cluster.id(0)]).then_some(())
+    });
     assert_eq!(manager.tasks("web", "rejected").len(), 0);
 }

@@ -259,10 +259,12 @@ impl Manager {
         if self.leader.failover.is_down(id) { NodeState::Down } else { self.leader.nodes.state(id) }
     }
 
-    /// Whether a node is missing, but its tasks are not to be replaced yet.
+    /// Whether a node is missing, but its tasks are not to be replaced yet. A drain ends that wait.
     #[must_use]
     pub(crate) fn is_awaited(&self, id: NodeId) -> bool {
-        self.committed.node(id).is_some() && self.leader.nodes.state(id) == NodeState::Unknown
+        let node = self.committed.node(id);
+        node.is_some_and(|node| node.spec.availability != Availability::Drain)
+            && self.leader.nodes.state(id) == NodeState::Unknown
     }
 
     /// When the tasks of a node that is down will be replaced. `None` if they are not waiting.
@@ -323,7 +325,8 @@ impl Manager {
         } else {
             leader.down.remove(&id);
         }
-        if leader.nodes.state(id) != state {
+        let is_awaited = state == NodeState::Unknown && leader.failover.is_down(id);
+        if leader.nodes.set_awaited(id, is_awaited) || leader.nodes.state(id) != state {
             leader.nodes.set_state(id, state);
             self.node_changed(id);
             self.schedule_rebalance(now);

@@ -74,11 +74,13 @@ impl SlotHints {
         let Some(task) = tx.task(id) else {
             return Self::default();
         };
+        let previous =
+            slot_tasks.iter().rev().filter_map(|id| tx.task(*id)).find(|it| it.node.is_some());
         // The previous task's node may not have reported its image volumes yet.
         let writes = named_mounts(&task.spec).any(|mount| mount.is_writable())
-            || volumes::keeps_image_volumes(&tx.service().spec);
-        let volume_node =
-            slot_tasks.iter().rev().filter(|_| writes).find_map(|id| tx.task(*id)?.node);
+            || (volumes::keeps_image_volumes(&tx.service().spec)
+                && !previous.is_some_and(|it| should_leave_node(tx, it)));
+        let volume_node = previous.filter(|_| writes).and_then(|it| it.node);
         let volume_node = volume_node.map(|node| volumes::node_after_move(tx, task, node));
         let mut replaced = Vec::new();
         if task.desired < TaskState::Running {
@@ -90,6 +92,16 @@ impl SlotHints {
         }
         Self { volume_node, replaced, memory_policy: memory_policy(tx, slot_tasks, id) }
     }
+}
+
+/// Whether the successor of a task is better off elsewhere, because the task's node has a full disk,
+/// or the task has failed where its memory does not fit. That node must report its volumes, so that
+/// any data of the task pins the successor anyway.
+fn should_leave_node(tx: &Transaction<'_>, task: &Task) -> bool {
+    let Some(node) = task.node.and_then(|id| tx.store.node(id)) else { return false };
+    let has_failed = task.status.state == TaskState::Failed;
+    node.reports_all_volumes()
+        && (tx.is_disk_full(node.id) || (has_failed && tx.lacks_memory(node.id, task.service)))
 }
 
 /// A task needs free memory if it only moves, because the node of its slot is gone or drained. An

@@ -155,10 +155,18 @@ impl<'a> Transaction<'a> {
         self.node_table.is_disk_full(node)
     }
 
-    /// Whether the task is assigned to a node that is down.
+    pub(super) fn lacks_memory(&self, node: NodeId, service: ServiceId) -> bool {
+        self.node_table.lacks_memory(node, service)
+    }
+
+    /// Whether the task is assigned to a node that is down. While the leader still waits for that
+    /// node, only the tasks that were told to stop are lost, because no successor should wait for them.
     pub(super) fn is_lost(&self, task: &Task) -> bool {
-        let placed = task.status.state >= TaskState::Assigned;
-        placed && task.node.is_some_and(|node| self.node_state(node) == NodeState::Down)
+        let is_down = |node| {
+            self.node_state(node) == NodeState::Down
+                || (!task.should_run() && self.node_table.is_awaited(node))
+        };
+        task.is_assigned() && task.node.is_some_and(is_down)
     }
 
     pub(super) fn set_service(&mut self, service: Service) {

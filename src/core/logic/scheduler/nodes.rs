@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::info::NodeInfo;
-use super::load::Loads;
+use super::load::{Loads, MemoryPolicy};
 use super::{FAILURES_MAX, FAILURES_WINDOW};
-use crate::base::collections::BTreeMap;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::store::{Effect, Store, Stored};
@@ -27,6 +27,8 @@ const FAILURE_HISTORY_MAX: usize = 4 * FAILURES_MAX;
 pub struct NodeTable {
     infos: BTreeMap<NodeId, NodeInfo>,
     states: BTreeMap<NodeId, NodeState>,
+    /// The nodes that are down, but count as `Unknown` until their tasks are to be replaced.
+    awaited: BTreeSet<NodeId>,
     pub(super) loads: Loads,
     /// Active tasks per service and node. Zero counts are omitted.
     active: BTreeMap<(ServiceId, NodeId), u64>,
@@ -55,8 +57,8 @@ impl NodeTable {
     /// Rebuilds the table after a failed write or a snapshot restore. Node states and loads are
     /// kept.
     pub(crate) fn reset(&mut self, store: &Store) {
-        let (states, loads) = (std::mem::take(&mut self.states), std::mem::take(&mut self.loads));
-        *self = Self { states, loads, ..Self::default() };
+        let Self { states, awaited, loads, .. } = std::mem::take(self);
+        *self = Self { states, awaited, loads, ..Self::default() };
         self.load(store);
     }
 
@@ -105,6 +107,23 @@ impl NodeTable {
         &self.states
     }
 
+    /// Sets whether a node is down but awaited, and returns whether that has changed.
+    pub(crate) fn set_awaited(&mut self, id: NodeId, is_awaited: bool) -> bool {
+        if is_awaited { self.awaited.insert(id) } else { self.awaited.remove(&id) }
+    }
+
+    #[must_use]
+    pub(crate) fn is_awaited(&self, id: NodeId) -> bool {
+        self.awaited.contains(&id)
+    }
+
+    /// Whether another task of the service is known not to fit into the node's memory.
+    #[must_use]
+    pub(crate) fn lacks_memory(&self, id: NodeId, service: ServiceId) -> bool {
+        let info = self.infos.get(&id);
+        info.is_some_and(|info| !self.loads.has_memory(info, service, MemoryPolicy::Prefer))
+    }
+
     /// Sets a node's load, and returns whether it has changed.
     pub(crate) fn set_load(&mut self, id: NodeId, load: NodeLoad) -> bool {
         self.loads.set(id, load)
@@ -132,6 +151,7 @@ impl NodeTable {
     fn remove_node(&mut self, id: NodeId) {
         self.infos.remove(&id);
         self.states.remove(&id);
+        self.awaited.remove(&id);
         self.loads.remove_node(id);
         if self.infos.len() == 1 {
             // A single node samples nothing, so its last load would stay for ever.
@@ -211,7 +231,7 @@ impl NodeTable {
     /// Everything but failures, for comparison.
     #[cfg(test)]
     pub(super) fn debug_state(&self) -> String {
-        let Self { infos, states, loads, active, counted, failures: _ } = self;
+        let Self { infos, states, awaited: _, loads, active, counted, failures: _ } = self;
         format!("{infos:#?} {states:#?} {loads:#?} {active:#?} {:#?}", counted.keys())
     }
 

@@ -4,11 +4,11 @@ use super::local_data::copy;
 use super::manager_at_level;
 use super::volume_moves::Swarm;
 use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::logic::manager::io::Command;
+use crate::base::time::{Span, Time};
+use crate::logic::manager::io::{Command, Input};
 use crate::logic::standby::Coordinator;
 use crate::model::lease::{EXTENDED_LEVEL, LABEL_FAILOVER_AFTER, Lease};
-use crate::model::node::NodeState;
+use crate::model::node::{Availability, NodeState};
 use crate::model::service::{OnDisconnect, ServiceSpec};
 use crate::model::standby::{Freshness, Goal, LEVEL, Phase};
 use crate::model::task::TaskState;
@@ -199,6 +199,23 @@ fn a_failover_waits_for_a_late_node() {
     assert_eq!(swarm.standby().phase, Phase::Copying);
     swarm.remove_holder();
     assert!(swarm.seconds_until_takeover() <= 35);
+}
+
+#[test]
+fn a_promotion_or_a_drain_ends_the_wait_for_a_late_holder() {
+    for is_drain in [false, true] {
+        let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 30, |_| {});
+        swarm.0.step(Input::NodeLate { node: NodeId::new(1), until: Time(u64::MAX / 2) });
+        swarm.set_state(1, NodeState::Down);
+        if is_drain {
+            swarm.set_availability(1, Availability::Drain);
+        } else {
+            swarm.begin(Goal::Promotion).unwrap();
+        }
+        assert!(swarm.seconds_until_takeover() <= 35);
+        swarm.coordinate(&mut Coordinator::default(), 45, None);
+        assert_eq!(swarm.0.task("db.1").desired, TaskState::Running);
+    }
 }
 
 #[test]
