@@ -26,7 +26,7 @@ pub struct NodeLoad {
 /// The memory that a service's tasks use on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceLoad {
-    /// That of the largest task; 0 if all are too new to tell.
+    /// The memory of the largest task; 0 if all tasks have only just started.
     pub largest_mib: u32,
     /// The number of tasks that have run long enough to have reached their usual size.
     pub settled: u32,

@@ -50,8 +50,8 @@ pub(crate) fn probe(fd: BorrowedFd<'_>) {
 /// either end. `reachable_us` is how long the node at the other end has responded on other
 /// connections. Call this every few seconds, because it also probes a silent connection.
 ///
-/// `TCP_USER_TIMEOUT` cannot tell an outage from a lost mapping, and would also close a connection
-/// whose reader has merely paused.
+/// `TCP_USER_TIMEOUT` cannot distinguish an outage from a lost mapping, and would also close a
+/// connection whose reader has merely paused.
 pub(crate) fn is_dead(fd: BorrowedFd<'_>, reachable_us: u64) -> bool {
     // SAFETY: `tcp_info` has only integer fields, for which zero is valid.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };

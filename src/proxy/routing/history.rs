@@ -1,5 +1,5 @@
-//! Remembers when tasks entered and left the routes, to tell a lost task's replacement from the
-//! replicas that ran beside it.
+//! Records when tasks entered and left the routes, to distinguish a lost task's replacement from
+//! the replicas that ran beside it.
 //!
 //! A replica is no replacement. If a switch fails, a node still reaches its own replicas, and its
 //! connections to the others must continue afterwards.

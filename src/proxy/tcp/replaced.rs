@@ -1,7 +1,7 @@
 //! Resets the flows to a task on an unresponsive node once a replacement accepts connections.
 //!
 //! Until then a reset gains nothing: the client could not reconnect, and the node may return. A
-//! task without a health check is in rotation before it listens, so the routes cannot tell. The
+//! task without a health check is in rotation before it listens, so the routes are not enough. The
 //! proxy therefore probes each replacement once a second, with a connection that sends no data.
 
 use std::os::fd::{AsFd, OwnedFd};

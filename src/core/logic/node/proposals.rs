@@ -187,7 +187,7 @@ impl Proposals {
         let (now, raft) = (cx.now.mono, manager.raft());
         let expects_leader =
             leader.or(raft.leader()).is_some() || raft.is_electing(now, QUORUM_TIMEOUT);
-        // Only a retry with this request id can tell whether the command was applied.
+        // Only a retry with this request id can determine whether the command was applied.
         let timeout =
             if expects_leader || user.may_be_applied { RETRY_TIMEOUT } else { LEADERLESS_TIMEOUT };
         if now >= user.since + timeout {

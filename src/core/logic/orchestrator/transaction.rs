@@ -160,7 +160,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Whether the task is assigned to a node that is down. While the leader still waits for that
-    /// node, only the tasks that were told to stop are lost, because no successor should wait for them.
+    /// node, only undesired tasks count as lost, so that their successors do not wait for them.
     pub(super) fn is_lost(&self, task: &Task) -> bool {
         let is_down = |node| {
             self.node_state(node) == NodeState::Down

@@ -49,8 +49,8 @@ impl Raft {
         }
     }
 
-    /// Whether a missing leader means an election and not a lost quorum: this member has heard from
-    /// a quorum within `span`, or waits for votes, during which slow disks keep the voters silent.
+    /// Whether a missing leader means an election and not a lost quorum: this member has received
+    /// messages from a quorum within `span`, or waits for votes, which slow disks delay.
     #[must_use]
     pub(crate) fn is_electing(&self, now: Time, span: Span) -> bool {
         let waits_for_votes = match self.role {

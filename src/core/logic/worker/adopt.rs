@@ -96,7 +96,7 @@ impl TaskMachine {
                 self.set_state(TaskState::Failed, now.wall, "started", ERR_WENT_DOWN.to_owned());
             }
             HostState::Exited if !self.restarts_after_reboot() => self.apply_exit(),
-            // The state cannot go back, so the missing pid tells the leader that nothing runs.
+            // The state cannot go back, so a pid of 0 reports that the container is not running.
             HostState::Empty
             | HostState::Partial
             | HostState::Created

@@ -297,7 +297,7 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
     enter(tx, record, Phase::Publishing)
 }
 
-/// Records that the extended leases on the holder have expired. A leader that has never heard from
+/// Records that the extended leases on the holder have expired. A leader that has never reached
 /// that node would otherwise wait for them again before it starts the tasks' successors.
 fn shorten_expired_leases(tx: &mut Transaction<'_>, record: &Standby) {
     let store = tx.store;
