@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Checks on three emulated boards that a short outage costs no more than the outage.
+# Checks on emulated boards that a short outage costs no more than the outage.
 #   usage: sudo tests/long/boards/run.sh [SCENARIO…] [one-manager|three-managers]      (default: all)
 #
+# The scenario two-boards runs each topology without its third board.
 # SKEP names a binary instead of a release build. SHORT=1 shortens the long faults, for a first look.
 # FAULT_SECONDS (default 600) is the length of stalling-cards and power-saving. CARD=cheap replaces the
 # A1 cards. The time limits need an otherwise idle machine.
@@ -13,8 +14,8 @@ set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
 
-all=(control drop-outs switch-off power-cut leak no-room standby full-card node-death crash-loop stalling-cards
-  power-saving)
+all=(control drop-outs switch-off power-cut two-boards leak no-room standby full-card node-death crash-loop
+  stalling-cards power-saving)
 scenarios=() topologies=()
 for argument; do
   if [[ $argument = @(one-manager|three-managers) ]]; then

@@ -9,6 +9,10 @@ set -euo pipefail
 isolate "$@"
 
 scenario=$1 topology=$2 figures=$3
+case $scenario/$topology in
+two-boards/one-manager) topology=one-worker ;;
+two-boards/three-managers) topology=two-managers ;;
+esac
 start_boards "$topology"
 say "the boards are ready after $SECONDS s"
 # shellcheck source=/dev/null

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Starts three emulated boards, and a shell in which to apply faults. Leaving the shell removes them.
-#   usage: sudo tests/long/boards/shell.sh [one-manager|three-managers]      SKEP names a binary.
+# Starts emulated boards, and a shell in which to apply faults. Leaving the shell removes them.
+#   usage: sudo tests/long/boards/shell.sh [one-manager|three-managers|one-worker|two-managers]
+# The last two have two boards. SKEP names a binary.
 set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
@@ -9,10 +10,11 @@ isolate "$@"
 
 start_boards "${1:-one-manager}"
 cat <<HELP
-The boards pi1 to pi3 are at 10.9.1.1 to 10.9.1.3. Their logs are $swarm_dir/N/log.
+The board piN is at 10.9.1.N, and its log is $swarm_dir/N/log.
 tests/long/boards/lib has these functions, and more:
 
   on 1 node ls                    runs skep on a board
+  at_home 1 'skep compose up -d'  runs a shell command in a board's own home folder
   on_switch curl 10.9.1.1:8080    runs a client on the LAN
   deploy_web 9 80                 nine web servers of 80 MB, on port 8080
   deploy_databases                PostgreSQL, Mosquitto and their clients

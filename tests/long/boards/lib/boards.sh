@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
-# Three emulated boards, pi1 to pi3 at 10.9.1.1 to 10.9.1.3, each with 512 MB, half a core and an SD
-# card. Source this after tests/long/lib/nodes.sh; it loads the rest of this directory.
+# Two or three emulated boards, piN at 10.9.1.N, each with 512 MB, half a core and an SD card.
+# Source this after tests/long/lib/nodes.sh; it loads the rest of this directory.
 # SKEP names a binary instead of a release build. CARD selects a profile of card.py (default: a1).
 
 need_skep release
@@ -8,20 +8,26 @@ need_skep release
 . tests/long/lib/postgres.sh
 . tests/long/boards/lib/cards.sh
 . tests/long/boards/lib/cgroups.sh
+. tests/long/boards/lib/home.sh
 . tests/long/boards/lib/links.sh
 . tests/long/boards/lib/services.sh
 . tests/long/boards/lib/observe.sh
 
 # Starts the boards as a swarm that pi1 leads, with the images of services.sh on each.
-#   usage: start_boards one-manager|three-managers
+#   usage: start_boards one-manager|three-managers|one-worker|two-managers
 start_boards() {
-  local n role
+  local n roles
   case $1 in
-  one-manager) role=worker managers=(1) ;;
-  three-managers) role=manager managers=(1 2 3) ;;
-  *) die "unknown topology '$1': use one-manager or three-managers" ;;
+  one-manager) roles=(worker worker) managers=(1) ;;
+  three-managers) roles=(manager manager) managers=(1 2 3) ;;
+  one-worker) roles=(worker) managers=(1) ;;
+  two-managers) roles=(manager) managers=(1 2) ;;
+  *) die "unknown topology '$1': use one-manager, three-managers, one-worker or two-managers" ;;
   esac
-  start_nodes 3
+  start_nodes $((1 + ${#roles[@]}))
+  # shellcheck disable=SC2034 # postgres.sh reads it.
+  client_node=${nodes[-1]}
+  home_create
   switch_configure
   for n in "${nodes[@]}"; do
     power_off "$n"
@@ -31,7 +37,7 @@ start_boards() {
   done
   load_board_images
   for n in "${nodes[@]}"; do card_sync "$n"; done
-  swarm_init "$role" "$role"
+  swarm_init "${roles[@]}"
   card_profile "${CARD:-a1}" "${nodes[@]}"
 }
 
@@ -40,7 +46,7 @@ run_daemon() {
   local bin=$swarm_dir/$1/data/bin
   [ -e "$bin" ] || exec_on "$1" "$swarm_binary" "${@:2}"
   cgroup_enter "$1"
-  PATH=$bin:$PATH exec_on "$1" "$bin/skep" "${@:2}"
+  PATH=$bin:$PATH exec_at_home "$1" "$bin/skep" "${@:2}"
 }
 
 board_is_on() { [ -e "/run/netns/$swarm_ns$1" ]; }
@@ -71,6 +77,7 @@ stop_nodes() {
     card_remove "$n"
   done
   ip netns del "${swarm_ns}b"
+  home_remove
 }
 
 print_diagnostics() {
@@ -83,7 +90,7 @@ print_cluster() {
   local n
   for n in "${managers[@]}"; do
     board_is_on "$n" || continue
-    on "$n" node ls && on "$n" node ps --no-trunc pi1 pi2 pi3
+    on "$n" node ls && on "$n" node ps --no-trunc "${nodes[@]/#/pi}"
     return
   done
 }

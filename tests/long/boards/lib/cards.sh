@@ -10,7 +10,7 @@ need_packages strip:binutils
 card_create() {
   local dir=$swarm_dir/$1 files=$swarm_dir/card-files card=$swarm_dir/card$1
   if [ ! -e "$files" ]; then
-    mkdir -p "$files/bin"
+    mkdir -p "$files"/{bin,home}
     strip -o "$files/bin/skep" "$swarm_binary"
     cp "$(command -v runc)" "$files/bin"
   fi

@@ -59,7 +59,7 @@ elections() { echo $(($(raft_term) - baseline_term)); }
 
 # Every node is ready, and as many containers run as in the baseline.
 has_settled() {
-  [ "$(on 1 node ls --format '{{.Status}}' | grep -c Ready)" = 3 ] &&
+  [ "$(on 1 node ls --format '{{.Status}}' | grep -c Ready)" = ${#nodes[@]} ] &&
     [ "$(containers | wc -l)" = "$(wc -l <"$swarm_dir/baseline")" ]
 }
 
