@@ -544,6 +544,22 @@ fn the_claims_follow_a_standby_that_has_taken_over_since_the_backup() {
 }
 
 #[test]
+fn a_standby_fails_over_only_from_a_holder_that_has_reconnected() {
+    let mut store = restored(vec![claimed(2, "/srv/db", &[])]);
+    report_copy(&mut store, 3, 900, 2, None);
+    let mut record = store.standbys().remove(0);
+    record.copied.freshness = crate::model::standby::Freshness::Current;
+    let is_refused = |store: &Store| {
+        let problem =
+            crate::logic::standby::plan::Plan::of(store, &record).failover_problem(&record);
+        problem.is_some_and(|it| it.contains("has not reconnected since the swarm was restored"))
+    };
+    assert!(is_refused(&store));
+    reconnect(&mut store, 2, Vec::new());
+    assert!(!is_refused(&store));
+}
+
+#[test]
 fn a_reported_copy_replaces_only_an_earlier_standby_of_its_node() {
     let mut first = restored(Vec::new());
     report_copy(&mut first, 3, 900, 2, None);

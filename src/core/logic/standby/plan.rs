@@ -5,6 +5,7 @@ use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::orchestrator::satisfies_constraints;
+use crate::logic::restore;
 use crate::logic::store::Store;
 use crate::logic::volumes::{copy_problem, local_data, named_mounts, shared_data};
 use crate::model::lease::Lease;
@@ -40,6 +41,8 @@ pub(crate) struct Plan {
     pub(crate) leases: Vec<Lease>,
     /// A service that writes to one of the holder's volumes, and does not follow the claims.
     unpinned: Option<String>,
+    /// The holder has not reconnected since a restore, so its tasks may have other leases, or none.
+    has_unknown_leases: bool,
     /// The holder reports the copies that the claims name.
     pub(crate) is_reported: bool,
     /// A task uses the data, or waits for it.
@@ -107,6 +110,7 @@ impl Plan {
             dead_after: held.fold(LEASE + LEASE_MARGIN, Span::max),
             leases: new_leases(store, record, &services),
             unpinned: service_with(&others, &is_unpinned),
+            has_unknown_leases: restore::read(store).is_some_and(|it| it.pending.contains(&holder)),
             wanted: Copied { holder, data, images, freshness: record.copied.freshness },
         }
     }
@@ -115,6 +119,13 @@ impl Plan {
     pub(crate) fn failover_problem(&self, record: &Standby) -> Option<String> {
         if record.copied.freshness != Freshness::Current {
             return Some("the copy is too old".to_owned());
+        }
+        if self.has_unknown_leases {
+            return Some(format!(
+                "the data's node has not reconnected since the swarm was restored: make sure that \
+                 it is off, then run 'skep volume promote {}'",
+                record.name
+            ));
         }
         let unfenced = self
             .unfenced
