@@ -101,6 +101,7 @@ pub(crate) struct EventLoop {
     connection: WorkerConnection,
     discovery: Discovery,
     ca: ClusterCa,
+    leader_state: Option<Box<requests::LeaderState>>,
     moves: MoveExecutor,
     init: Option<PendingInit>,
     /// The graceful shutdown in progress.
@@ -135,6 +136,7 @@ impl EventLoop {
                 rpc.client(),
                 Sink::new(&shared.events),
             ),
+            leader_state: None,
             init: None,
             stopping: None,
             exit: None,

@@ -8,6 +8,7 @@ use crate::base::collections::BTreeMap;
 use crate::daemon::error::{RequestError, Responder, reply};
 use crate::daemon::manager::init::PendingInit;
 use crate::daemon::requests::{InitRequest, Request};
+use crate::daemon::security::certificates::parse_trust;
 use crate::daemon::security::{authority, autolock};
 use crate::daemon::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus};
 use crate::daemon::storage::identity;
@@ -18,14 +19,33 @@ use crate::logic::mesh::{MeshRecord, NodeAccess};
 use crate::logic::node::Node;
 use crate::logic::node::io::Input;
 use crate::logic::node::quorum::LeaveRefusal;
+use crate::logic::security::trust::{StoredTrust, TrustRecord};
 use crate::logic::store::Store;
 use crate::logic::worker_session::ShutdownReason;
 use crate::model::address::{RPC_PORT, port_of};
 
+/// What a manager with a full disk last read from the leader. Until its own store has caught up,
+/// that store's join tokens and unlock key may be outdated.
+pub(super) struct LeaderState {
+    store: Store,
+    trust: Option<TrustRecord>,
+}
+
+impl LeaderState {
+    fn is_ahead_of(&self, other: &Store) -> bool {
+        let position = |store: &Store| (store.cluster().map(|it| it.epoch), store.index());
+        position(&self.store) > position(other)
+    }
+}
+
 impl EventLoop {
     pub(super) fn handle_request(&mut self, request: Request) {
-        let (worker, trust) = (self.node.worker(), self.node.trust());
-        let store = self.node.manager().map(Manager::store).ok_or(RequestError::NotManager);
+        let (worker, own) = (self.node.worker(), self.node.manager().map(Manager::store));
+        self.leader_state.take_if(|state| own.is_none_or(|own| !state.is_ahead_of(own)));
+        let (store, trust) = match &self.leader_state {
+            Some(state) => (Ok(&state.store), state.trust.as_ref()),
+            None => (own.ok_or(RequestError::NotManager), self.node.trust()),
+        };
         match request {
             Request::Command { command, reply_tx } => self.submit(Ok(Some(command)), reply_tx),
             Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(worker.tasks())),
@@ -51,7 +71,7 @@ impl EventLoop {
                 request.fail(RequestError::AlreadySwarm)
             }
             Request::Store { reply_tx } => reply(&reply_tx, store.cloned()),
-            Request::ViewOf { store, reply_tx } => reply(&reply_tx, self.view_of(&store)),
+            Request::ViewOf { store, reply_tx } => reply(&reply_tx, self.view_of(*store)),
             Request::Tokens { reply_tx } => {
                 reply(&reply_tx, store.and_then(|_| authority::tokens(trust)))
             }
@@ -106,9 +126,14 @@ impl EventLoop {
         }
     }
 
-    fn view_of(&self, store: &Store) -> Result<Arc<View>, RequestError> {
-        let mut view = self.node.manager().ok_or(RequestError::NotManager)?.view_of(store);
+    fn view_of(&mut self, store: Store) -> Result<Arc<View>, RequestError> {
+        let mut view = self.node.manager().ok_or(RequestError::NotManager)?.view_of(&store);
         view.set_node_states(self.node.session().node_states());
+        if self.leader_state.as_ref().is_none_or(|state| !state.is_ahead_of(&store)) {
+            let stored = StoredTrust::read(&store, None).ok().flatten();
+            let trust = stored.and_then(|stored| parse_trust(stored).ok());
+            self.leader_state = Some(Box::new(LeaderState { store, trust }));
+        }
         Ok(Arc::new(view))
     }
 

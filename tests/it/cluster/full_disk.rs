@@ -1,6 +1,7 @@
 //! Tests the commands of a manager whose data root is full.
 
 use super::Cluster;
+use crate::compose::Project;
 use crate::node::Node;
 
 const DISK_BYTES: u64 = 200 << 20;
@@ -34,6 +35,18 @@ fn free_space(node: &Node, nodes: usize) {
     assert!(!node.ok(&["image", "ls"]).contains("unused"), "{pruned}");
 }
 
+fn assert_keys_are_current(full: &Node, other: &Node) {
+    for _ in 0..2 {
+        let token = full.ok(&["join-token", "-q", "--rotate", "worker"]);
+        assert_eq!(token, other.ok(&["join-token", "-q", "worker"]));
+    }
+    let printed = full.ok(&["update", "--autolock"]);
+    let key = other.ok(&["unlock-key", "-q"]);
+    assert!(key.starts_with("SWMKEY-") && printed.contains(&key), "{printed}");
+    full.ok(&["update", "--autolock=false"]);
+    assert_eq!(other.api("/swarm/unlockkey")["UnlockKey"], "");
+}
+
 #[track_caller]
 fn assert_errors_are_logged_once(node: &Node) {
     let log = node.daemon_log();
@@ -65,6 +78,7 @@ fn a_manager_with_a_full_disk_serves_commands_through_the_leader() {
     assert_eq!(configs(full), "a\nb\nc");
     free_space(full, 3);
     assert_errors_are_logged_once(full);
+    assert_keys_are_current(full, &cluster.nodes[1]);
 
     // With space, it catches up and can replace another manager in the quorum.
     std::fs::remove_file(&ballast).expect("ballast");
@@ -85,4 +99,26 @@ fn a_sole_manager_with_a_full_disk_lets_the_user_free_space() {
     }
     free_space(&node, 1);
     assert_errors_are_logged_once(&node);
+}
+
+#[test]
+fn a_sole_manager_with_a_full_disk_says_why_a_task_is_not_replaced() {
+    let node = Node::start_on_small_disk(DISK_BYTES);
+    node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
+    let project = Project::new(&node, " {web: *box}");
+    project.ok("up -d");
+    let (ballast, container) = (node.data_root().join("ballast"), project.ok("ps -q"));
+    node.fill_disk(&ballast);
+    let mut names = (0..1_000).map(|number| format!("filler{number}"));
+    let fails =
+        |name: String| node.skep_with_input(&["config", "create", &name, "-"], b"x").code != 0;
+    assert!(names.any(fails), "the log still has space");
+    node.ok(&["kill", &container]);
+    node.wait("compose ps names the disk", || {
+        let warning = project.exits(0, "ps").err;
+        (warning.contains("WARNING: web: ") && warning.contains("no space left")).then_some(())
+    });
+    std::fs::remove_file(&ballast).expect("ballast");
+    node.wait_running("app_web", 1);
+    assert_eq!(project.exits(0, "ps").err, "");
 }

@@ -416,7 +416,10 @@ impl Manager {
             image_tags: store
                 .resource_named(tag_record::RESOURCE_KIND, tag_record::RESOURCE_NAME)
                 .cloned(),
-            tasks: store.tasks().map(|task| self.leader.reports.newest(task)).collect(),
+            tasks: store
+                .tasks()
+                .map(|it| self.explain_deferral(self.leader.reports.newest(it)))
+                .collect(),
             volumes: store.volumes().collect(),
             volume_moves: store.volume_moves(),
             standbys: store.standbys(),

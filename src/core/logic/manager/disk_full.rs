@@ -12,10 +12,13 @@
 //!
 //! Users can also only remove objects once the state reaches half of the snapshot size limit.
 
+use std::sync::Arc;
+
 use super::io::{CommandError, Output};
-use super::{DISK_BACKOFF_MAX, DISK_BACKOFF_MIN, Manager};
+use super::{DISK_BACKOFF_MAX, DISK_BACKOFF_MIN, Leadership, Manager};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::raft::io::{self as raft, Ticket};
+use crate::model::task::{Task, TaskState};
 
 /// Backoff state after a rejected write.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +44,20 @@ impl Manager {
 
     pub(super) fn storage_error(&self) -> CommandError {
         CommandError::Storage(format!("cannot write the cluster's log: {}", self.last_disk_error))
+    }
+
+    /// Adds the disk's error to a task that has ended, but cannot be replaced for now.
+    pub(super) fn explain_deferral(&self, mut task: Arc<Task>) -> Arc<Task> {
+        let is_stuck = self.leadership != Leadership::Follower
+            && self.disk_backoff.is_some()
+            && task.desired == TaskState::Running
+            && task.status.state.is_terminal();
+        if is_stuck {
+            let err = &mut Arc::make_mut(&mut task).status.err;
+            let separator = if err.is_empty() { "" } else { "; " };
+            *err = format!("{err}{separator}the manager {}", self.storage_error());
+        }
+        task
     }
 
     /// Writes up to `ticket` are durable. Clears the backoff unless the write was urgent and may

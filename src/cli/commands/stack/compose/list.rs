@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::project::{Deployed, key_of};
 use super::replicas::{self, Replica, STATES, exit_code};
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::base::escape;
 use crate::cli::args::compose::{Ls, Ps};
 use crate::cli::client::nodes;
 use crate::cli::commands::container::ls::COMMAND_CHARS;
@@ -86,6 +87,12 @@ pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Re
             replicas.push(Replica { task: &unstarted, state: "created" });
         }
         for replica in replicas {
+            // The manager has not acted on this exit, for example because its disk is full.
+            let Task { desired_state, status, .. } = replica.task;
+            if replica.state == "exited" && desired_state == "running" && !status.err.is_empty() {
+                let reason = escape::single_line(&status.err);
+                ctx.print_error(&format!("WARNING: {key}: {reason}"))?;
+            }
             let is_shown = if states.is_empty() {
                 args.all || replica.state != "exited"
             } else {
