@@ -348,8 +348,8 @@ impl LogStream<'_> {
                 for task in tasks {
                     self.open(node, vec![task], first);
                 }
-            } else if is_down(&view, node) {
-                self.record_failure(node, &tasks, "");
+            } else if let Some(reason) = absence(&view, node) {
+                self.record_failure(node, &tasks, &reason);
             } else {
                 self.open(node, tasks, first);
             }
@@ -401,8 +401,7 @@ impl LogStream<'_> {
 
     /// Records that these tasks' logs could not be read completely.
     fn record_failure(&mut self, node: NodeId, tasks: &[TaskId], reason: &str) {
-        let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-        let text = format!("node {node} is not available{reason}");
+        let text = format!("node {node} is not available: {reason}");
         let is_new_failure = self.unreachable.insert(node);
         if !self.options.query.follow {
             self.missing.insert(node, text);
@@ -485,9 +484,10 @@ impl LogStream<'_> {
     }
 }
 
-/// Whether the leader considers the node down, so that requests to it would fail.
-fn is_down(view: &View, id: NodeId) -> bool {
-    view.nodes.iter().any(|(node, state)| node.id == id && *state == NodeState::Down)
+/// Why requests to the node would fail, if the leader considers it down.
+fn absence(view: &View, id: NodeId) -> Option<String> {
+    let (node, state) = view.nodes.iter().find(|(node, _)| node.id == id)?;
+    (*state == NodeState::Down).then(|| format!("{} is down", node.display_name()))
 }
 
 /// Timestamp for the lines that skep inserts itself.

@@ -83,7 +83,8 @@ fn logs_are_merged_and_missing_ones_reported() {
     let output = first.fails(&["service", "logs", "--timestamps", "talk"]);
     let reason = format!(
         "incomplete log stream. some logs could not be retrieved for the following \
-        reasons: node {lost_node} is not available"
+        reasons: node {lost_node} is not available: {} is down",
+        first.ok(&["node", "inspect", "--format", "{{.Description.Hostname}}", &lost_node])
     );
     assert!(output.err.contains(&reason), "{output:?}");
     let (sources, sorted) = sources_and_order(&output.out);
