@@ -94,6 +94,8 @@ impl VolumeMetadata {
         let path = volume_dir.join(METADATA_FILE);
         match state_file::read(&path, Kind::VOLUME, METADATA_VERSION) {
             Ok(metadata) => metadata.unwrap_or_default(),
+            // A power cut empties a file that was not synced, and such a file had no labels.
+            Err(_) if std::fs::metadata(&path).is_ok_and(|file| file.len() == 0) => Self::default(),
             Err(err) => {
                 log_chain!(error, err, "the volume's labels are lost");
                 Self::default()
