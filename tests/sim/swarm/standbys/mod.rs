@@ -85,7 +85,9 @@ impl World {
         let node = if self.rng.one_in(3) { record.node } else { record.copied.holder };
         let Some(machine) = self.machine_index(node) else { return };
         let span = self.random_delay(45_000);
-        match self.rng.below(4) {
+        // Only a task without a lease tries to resume on a holder that boots without a leader.
+        let may_resume = node == record.copied.holder && record.settings.failover_after.is_none();
+        match if may_resume && !self.rng.one_in(4) { 1 } else { self.rng.below(4) } {
             0 => {
                 let time = self.standbys.read_only.entry(node).or_insert(self.now..self.now + span);
                 trace!(self.now, "{machine} is read-only during {time:?}");
@@ -96,7 +98,7 @@ impl World {
                 let partition = Partition::Halves { side: 1 << machine };
                 self.net.add_partition(self.last_partition_id, partition);
                 self.schedule(span, Event::Heal(self.last_partition_id));
-                if self.rng.one_in(2) {
+                if self.rng.one_in(2) || (may_resume && self.rng.one_in(2)) {
                     self.crash(machine, true, Span(span.0 / 2));
                 }
             }
