@@ -84,6 +84,16 @@ impl Interface {
         };
         Ok(entries.iter().filter_map(on_subnet).min_by_key(|it| Some(it.index) != current))
     }
+
+    /// The gateway of this interface's default route.
+    pub(crate) fn gateway(&self) -> Option<Ipv4Addr> {
+        fs::read_to_string("/proc/net/route").ok()?.lines().find_map(|line| {
+            let mut fields = line.split_whitespace();
+            let is_default = fields.next()? == self.name && fields.next()? == "00000000";
+            let bits = u32::from_str_radix(fields.next()?, 16).ok()?;
+            (is_default && bits != 0).then(|| bits.to_ne_bytes().into())
+        })
+    }
 }
 
 /// A non-blocking packet socket for the ARP packets about one address on one interface.
@@ -104,20 +114,30 @@ impl ArpSocket {
     }
 
     pub(crate) fn send(&self, to: Mac, kind: Kind, rank: Rank) -> nix::Result<()> {
-        let packet = arp::encode(self.floating_ip, self.interface.mac, kind, rank);
-        let to = link_address(self.interface.index, to)?;
-        sendto(self.fd.as_raw_fd(), &packet, &to, MsgFlags::empty()).map(drop)
+        self.send_bytes(to, &arp::encode(self.floating_ip, self.interface.mac, kind, rank))
     }
 
-    /// Reads up to [`PACKETS_MAX`] packets, and returns those from other hosts about the address.
-    pub(crate) fn receive(&self) -> Vec<Packet> {
+    /// Asks who has another address.
+    pub(crate) fn request(&self, target: Ipv4Addr) -> nix::Result<()> {
+        let Interface { mac, address, .. } = self.interface;
+        self.send_bytes(arp::BROADCAST, &arp::encode_request(mac, address, target))
+    }
+
+    fn send_bytes(&self, to: Mac, packet: &[u8]) -> nix::Result<()> {
+        let to = link_address(self.interface.index, to)?;
+        sendto(self.fd.as_raw_fd(), packet, &to, MsgFlags::empty()).map(drop)
+    }
+
+    /// Reads up to [`PACKETS_MAX`] packets. Each is `None` unless it is from another host and
+    /// about the address.
+    pub(crate) fn receive(&self) -> Vec<Option<Packet>> {
         let read = || {
             let mut buffer = [0; arp::PACKET_BYTES];
             let length = recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()).ok()?;
-            Some(arp::decode(self.floating_ip, &buffer[..length]))
+            let packet = arp::decode(self.floating_ip, &buffer[..length]);
+            Some(packet.filter(|packet| !self.interface.local_macs.contains(&packet.from)))
         };
-        let packets = std::iter::from_fn(read).take(PACKETS_MAX).flatten();
-        packets.filter(|packet| !self.interface.local_macs.contains(&packet.from)).collect()
+        std::iter::from_fn(read).take(PACKETS_MAX).collect()
     }
 }
 
@@ -157,7 +177,7 @@ pub(crate) fn probe(address: Ipv4Addr, requests: u8) -> nix::Result<Option<Probe
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             let timeout = PollTimeout::from(u16::try_from(left.as_millis() + 1).unwrap_or(1));
             poll::wait(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], timeout)?;
-            for packet in socket.receive() {
+            for packet in socket.receive().into_iter().flatten() {
                 match packet.message {
                     Some((Kind::Announce, rank)) => return report(Usage::Holder(rank.address)),
                     Some(_) => {}

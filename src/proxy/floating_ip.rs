@@ -34,6 +34,9 @@ pub(super) struct FloatingIp {
     penalty: u8,
     /// Present while an interface on the subnet has a link.
     member: Option<Member>,
+    /// Whether this node held the address when its link went down. It is kept until there is a
+    /// holder again, because the ports of a booting switch come up more than once.
+    was_holder: Option<bool>,
     next_refresh: Time,
     /// Why this node cannot take part.
     failure: Option<String>,
@@ -78,13 +81,14 @@ impl FloatingIp {
     pub(super) fn stop(&mut self, cx: &Context) {
         self.leave_interface(cx);
         (self.route, self.failure, self.next_refresh) = (None, None, Time(0));
+        self.was_holder = None;
         self.update_warning();
     }
 
     /// Handles received packets. `has_daemon` is true while the daemon is connected.
     pub(super) fn on_event(&mut self, cx: &Context, has_daemon: bool) {
         for packet in self.member.as_ref().map(|it| it.socket.receive()).unwrap_or_default() {
-            self.step(cx, has_daemon, Input::Received(packet));
+            self.step(cx, has_daemon, packet.map_or(Input::LinkConfirmed, Input::Received));
         }
     }
 
@@ -111,6 +115,8 @@ impl FloatingIp {
         let found = Interface::find(address, current)
             .map_err(|errno| format!("cannot list the interfaces: {errno}"))?;
         let Some(interface) = found else {
+            let is_holder = self.member.as_ref().map(|it| it.election.is_holder());
+            self.was_holder = self.was_holder.or(is_holder);
             self.leave_interface(cx);
             return Ok(());
         };
@@ -128,7 +134,10 @@ impl FloatingIp {
             return Ok(());
         }
         let rank = Rank { penalty: self.penalty, address: interface.address };
-        let election = Election::new(Time(cx.now), rank, interface.local_usage != Usage::Unused);
+        let election = match self.was_holder {
+            Some(was_holder) => Election::rejoin(Time(cx.now), rank, was_holder),
+            None => Election::new(Time(cx.now), rank, interface.local_usage != Usage::Unused),
+        };
         let failed = |errno| format!("cannot open a packet socket: {errno}");
         let socket = ArpSocket::open(address, interface).map_err(failed)?;
         cx.poller.add(&socket, EpollFlags::EPOLLIN, Tag::FloatingIp).map_err(failed)?;
@@ -143,6 +152,8 @@ impl FloatingIp {
             self.failure = Some(error_chain::format(&error));
             self.next_refresh = Time(cx.now) + RETRY_DELAY;
             self.leave_interface(cx);
+        } else if member.election.knows_holder() {
+            self.was_holder = None;
         }
     }
 
@@ -201,6 +212,12 @@ impl Member {
                     let result = self.socket.send(to, kind, rank);
                     log_err!(debug, result, "cannot send an ARP packet on {name}");
                 }
+                Output::ProbeGateway => match self.socket.interface.gateway() {
+                    Some(gateway) => {
+                        log_err!(debug, self.socket.request(gateway), "cannot probe {gateway}");
+                    }
+                    None => self.election.step(now, Input::LinkConfirmed, &mut Vec::new()),
+                },
                 Output::AddAddress => {
                     netlink::Socket::open()?.add_floating_ip(link, self.address, LIFETIME_SECS)?;
                 }

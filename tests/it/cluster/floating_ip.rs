@@ -35,6 +35,9 @@ fn start(roles: &[&str]) -> Cluster {
     ip(&cluster.bridge, &format!("addr add {ROUTER}/24 dev br0"));
     // A bridge otherwise changes its MAC address when its ports change.
     ip(&cluster.bridge, "link set br0 address 02:00:00:00:00:fe");
+    // The router would otherwise respond to ARP on a port that has left the bridge.
+    in_netns(&cluster.router(), || std::fs::write("/proc/sys/net/ipv4/conf/all/arp_ignore", "1"))
+        .unwrap();
     let create = "service create -d --name web --mode global -p 80:80 skep/hello";
     cluster.nodes[0].ok(&create.split(' ').collect::<Vec<_>>());
     cluster.nodes[0].wait_running("web", cluster.nodes.len());
@@ -128,6 +131,42 @@ fn the_address_survives_the_loss_of_the_only_manager_and_a_reboot_without_it() {
         cluster.attach_interface(n);
         cluster.nodes[n].start_daemon();
     }
+}
+
+#[test]
+fn a_connection_survives_a_drop_out_of_the_standby_and_a_switch_reboot() {
+    let cluster = start(&["worker"]);
+    cluster.set_floating_ip(IP);
+    // This node would lose an election between equals.
+    cluster.move_floating_ip_to(1);
+    cluster.wait_for_holder(Some(0));
+    let holder = Path::new("/run/netns").join(&cluster.nodes[1].netns);
+    let listener = in_netns(&holder, || std::net::TcpListener::bind("0.0.0.0:7000")).unwrap();
+    let mut client = in_netns(&cluster.router(), || TcpStream::connect((IP, 7000))).unwrap();
+    let (mut server, _) = listener.accept().unwrap();
+
+    ip(&cluster.bridge, "link set p0 nomaster");
+    // A takeover needs 1.5 s.
+    std::thread::sleep(Duration::from_secs(3));
+    assert_eq!(cluster.holders(IP), [1]);
+    (0..2).for_each(|n| cluster.set_link(n, "down"));
+    cluster.nodes[0]
+        .wait("no node has the address", || cluster.holders(IP).is_empty().then_some(()));
+    // The standby notices its lost carrier within two seconds.
+    std::thread::sleep(Duration::from_secs(2));
+    ip(&cluster.bridge, "link set p0 master br0");
+    cluster.set_link(0, "up");
+    std::thread::sleep(Duration::from_secs(3));
+    cluster.set_link(1, "up");
+    assert_eq!(cluster.wait_for_holder(None), 1);
+    client.write_all(b"x").unwrap();
+    server.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    assert_eq!(server.read(&mut [0]).unwrap(), 1);
+
+    // No client sends anything, so only the router's response confirms the standby's link.
+    ip(&cluster.bridge, "link set p1 nomaster");
+    cluster.nodes[0].wait("the takeover", || has_address(&cluster.nodes[0], IP).then_some(()));
+    ip(&cluster.bridge, "link set p1 master br0");
 }
 
 #[test]

@@ -9,6 +9,10 @@
 //!   Late responses raise the number of probes for some minutes ([`crate::logic::jitter`]).
 //! - The **holder** adds the address with a short lifetime, renews it and announces it.
 //!
+//! A standby that has lost the holder may itself be cut off. Its announcements would then divert the
+//! clients when its link returns. Its claims therefore count only once it has received ARP from any
+//! host, and it asks the default gateway for some.
+//!
 //! If two holders receive each other's announcements, the lower rank keeps the address. A standby
 //! preempts the holder only if it has a lower penalty, so a healthy holder is never replaced.
 //!
@@ -29,6 +33,10 @@ const PROBE_INTERVAL: Span = Span::from_millis(200);
 /// A standby becomes a candidate after this many consecutive probes without a response, if the
 /// link has no jitter.
 const MISSED_PROBES_MAX: u64 = 5;
+
+/// Probes for which a standby waits after its own link was down. If the switch has rebooted, the
+/// previous holder thereby gets the address back, and keeps its connections.
+const REJOIN_PROBES: u8 = 50;
 
 const CLAIM_INTERVAL: Span = Span::from_millis(100);
 const CLAIMS: u8 = 4;
@@ -58,6 +66,8 @@ const CONFLICT_TIMEOUT: Span = Span::from_secs(5);
 pub enum Input {
     Tick,
     Received(Packet),
+    /// ARP about another address has arrived, or there is no gateway to probe.
+    LinkConfirmed,
     /// This node no longer takes part. The caller drops the state machine afterwards.
     Stop,
 }
@@ -68,6 +78,8 @@ pub enum Output {
         to: Mac,
         kind: Kind,
     },
+    /// Send an ordinary ARP request for the default gateway.
+    ProbeGateway,
     /// Add the address to the interface, or renew its lifetime.
     AddAddress,
     RemoveAddress,
@@ -109,6 +121,10 @@ pub struct Election {
     unknown_host: Option<UnknownHost>,
     /// The gaps between the responses of each holder that this node has probed.
     gaps: Gaps<Mac>,
+    /// Nothing has arrived since this node lost the holder or its link.
+    may_be_isolated: bool,
+    /// What is left of [`REJOIN_PROBES`].
+    rejoin_probes: u8,
 }
 
 impl State {
@@ -125,7 +141,35 @@ impl Election {
     /// `has_address` is true if a previous proxy left the address on the interface.
     pub fn new(now: Time, rank: Rank, has_address: bool) -> Self {
         let state = if has_address { State::holder(now) } else { State::standby(BROADCAST) };
-        Self { rank, state, next_tick: now, unknown_host: None, gaps: Gaps::default() }
+        Self {
+            rank,
+            state,
+            next_tick: now,
+            unknown_host: None,
+            gaps: Gaps::default(),
+            may_be_isolated: false,
+            rejoin_probes: 0,
+        }
+    }
+
+    /// For a node whose link is back. `was_holder` is from before the link went down.
+    pub fn rejoin(now: Time, rank: Rank, was_holder: bool) -> Self {
+        let election = Self { may_be_isolated: true, ..Self::new(now, rank, false) };
+        if was_holder {
+            Self { state: State::Candidate { claims: 0 }, ..election }
+        } else {
+            Self { rejoin_probes: REJOIN_PROBES, ..election }
+        }
+    }
+
+    /// Whether this node holds the address.
+    pub const fn is_holder(&self) -> bool {
+        matches!(self.state, State::Holder { .. })
+    }
+
+    /// Whether this node holds the address, or follows a certain node.
+    pub const fn knows_holder(&self) -> bool {
+        !matches!(self.state, State::Standby { holder: BROADCAST, .. } | State::Candidate { .. })
     }
 
     pub const fn set_rank(&mut self, rank: Rank) {
@@ -158,7 +202,8 @@ impl Election {
         match input {
             Input::Tick if now >= self.next_tick => self.tick(now, out),
             Input::Received(packet) => self.receive(now, packet, out),
-            Input::Stop if matches!(self.state, State::Holder { .. }) => {
+            Input::LinkConfirmed => self.may_be_isolated = false,
+            Input::Stop if self.is_holder() => {
                 self.resign(now, BROADCAST, out);
                 out.push(Output::Send { to: BROADCAST, kind: Kind::Release });
             }
@@ -170,8 +215,16 @@ impl Election {
         self.unknown_host.take_if(|host| now.since(host.last_seen) >= CONFLICT_TIMEOUT);
         let broadcast = |kind| Output::Send { to: BROADCAST, kind };
         let missed_max = MISSED_PROBES_MAX + self.gaps.margin(now).0 / PROBE_INTERVAL.0;
+        if self.may_be_isolated {
+            out.push(Output::ProbeGateway);
+        } else {
+            self.rejoin_probes = self.rejoin_probes.saturating_sub(1);
+        }
         match &mut self.state {
-            State::Standby { missed, .. } if *missed >= missed_max => {
+            State::Standby { holder, missed, .. }
+                if *missed >= missed_max && self.rejoin_probes == 0 =>
+            {
+                self.may_be_isolated = *holder != BROADCAST;
                 self.enter(now, State::Candidate { claims: 0 });
             }
             State::Standby { holder, missed, .. } => {
@@ -181,7 +234,7 @@ impl Election {
             }
             State::Candidate { claims: CLAIMS.. } => self.enter(now, State::holder(now)),
             State::Candidate { claims } => {
-                *claims += 1;
+                *claims = if self.may_be_isolated { 1 } else { *claims + 1 };
                 out.push(broadcast(Kind::Claim));
                 self.next_tick = now + CLAIM_INTERVAL;
             }
@@ -206,12 +259,14 @@ impl Election {
     }
 
     fn receive(&mut self, now: Time, Packet { from, message }: Packet, out: &mut Vec<Output>) {
+        self.may_be_isolated = false;
         match message {
             None => self.on_ordinary_arp(now, from),
             Some((kind, rank)) => self.on_message(now, from, kind, rank, out),
         }
         match message {
             None | Some((Kind::Announce, _)) => {
+                self.rejoin_probes = 0;
                 self.gaps.received(now, from);
                 if matches!(self.state, State::Standby { holder, .. } if holder == from) {
                     self.gaps.expect(now, from);

@@ -18,7 +18,7 @@ struct Host {
     penalty: u8,
     /// When the kernel removes the address.
     address_expiry: Time,
-    /// Hosts exchange packets only within one partition.
+    /// Hosts exchange packets only within one partition. The gateway is in partition 0.
     partition: u8,
     is_stalled: bool,
     /// Packets for this host wait until then.
@@ -161,6 +161,12 @@ impl Lan {
                 }
                 Output::RemoveAddress => self.hosts[n].address_expiry = Time(0),
                 Output::Send { to, kind } => self.send(n, to, kind),
+                Output::ProbeGateway => {
+                    let Host { partition, asleep_until, .. } = self.hosts[n];
+                    if partition == 0 && self.now >= asleep_until && !self.is_lost() {
+                        self.step(n, Input::LinkConfirmed);
+                    }
+                }
             }
         }
     }
@@ -282,6 +288,40 @@ fn each_side_of_a_partition_has_a_holder_until_it_heals() {
         lan.run(3_500);
         assert_eq!(lan.holder(), holders[0]);
     });
+}
+
+#[test]
+fn a_standby_that_is_cut_off_never_takes_the_address() {
+    for_each_lan(|lan, holder| {
+        for millis in [12_000, 2_000] {
+            lan.hosts[(holder + 1) % 3].partition = 1;
+            lan.run(millis);
+            lan.hosts[(holder + 1) % 3].partition = 0;
+            lan.run(3_000);
+            assert_eq!((lan.holder(), lan.acquisitions), (holder, 1));
+        }
+    });
+}
+
+#[test]
+fn the_holder_gets_the_address_back_after_a_switch_reboot_if_it_returns() {
+    for returns in [true, false] {
+        for_each_lan(|lan, old| {
+            lan.in_flight.clear();
+            // The ports have a carrier long before they forward frames.
+            for (n, partition) in (0..3).zip(1..) {
+                lan.power_off(n);
+                lan.hosts[n].election = Some(Election::rejoin(lan.now, lan.rank(n), n == old));
+                lan.hosts[n].partition = partition;
+            }
+            lan.run(30_000);
+            (0..3).filter(|n| *n != old).for_each(|n| lan.hosts[n].partition = 0);
+            lan.run(8_000);
+            lan.hosts[old].partition = u8::from(!returns);
+            lan.run(if returns { 600 } else { 3_000 });
+            assert_eq!((lan.holder() == old, lan.acquisitions), (returns, 2));
+        });
+    }
 }
 
 #[test]

@@ -76,6 +76,12 @@ pub fn encode(floating_ip: Ipv4Addr, from: Mac, kind: Kind, rank: Rank) -> Vec<u
     [&HEADER[..], &[REQUEST], &from, &sender.octets(), &tag, &own, &target].concat()
 }
 
+/// Encodes an ordinary request for `target`, from the host with the address `own`.
+#[must_use]
+pub fn encode_request(from: Mac, own: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
+    [&HEADER[..], &[REQUEST], &from, &own.octets(), &[0; 6], &target.octets()].concat()
+}
+
 /// Decodes an ARP packet. Returns `None` if it says nothing about who has `floating_ip`.
 #[must_use]
 pub fn decode(floating_ip: Ipv4Addr, packet: &[u8]) -> Option<Packet> {

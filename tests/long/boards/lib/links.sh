@@ -8,6 +8,8 @@ switch_link() { ip -n "${swarm_ns}b" link "$@"; }
 switch_configure() {
   switch_link set br0 address 02:00:0a:09:01:fe
   ip -n "${swarm_ns}b" address add 10.9.1.254/24 dev br0
+  # The kernel would otherwise respond to ARP on a port that has left the bridge.
+  on_switch sysctl -q net.ipv4.conf.all.arp_ignore=1
 }
 
 # Drops all frames of a board, which keeps its carrier.   usage: drop_out NODE SECONDS
