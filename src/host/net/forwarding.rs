@@ -75,6 +75,9 @@ impl Net {
     /// `sk*` matches the task links of every daemon on the machine. With `br_netfilter` loaded,
     /// frames that a bridge switches pass this hook too, regardless of `ip_forward`, and must not be
     /// dropped. They enter and leave by the same bridge; nft can only test that through a set.
+    ///
+    /// A packet that would return to its own LAN is dropped without a warning. Clients send those for
+    /// a moment after the floating IP has moved.
     pub(super) fn transit_rules(&self) -> String {
         let table = &self.names.table;
         if !self.drops_transit() {
@@ -95,6 +98,7 @@ impl Net {
 		meta oifkind "bridge" ct state established,related accept
 		meta oifkind "bridge" ct status dnat accept
 {containers}		meta nfproto ipv4 ct direction reply drop comment "for a task that has stopped"
+		meta nfproto ipv4 meta iiftype ether add @bridges {{ iif . iif }} iif . oif @bridges drop
 		meta nfproto ipv4 counter drop
 	}}
 }}

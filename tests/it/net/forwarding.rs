@@ -55,6 +55,10 @@ fn transit_traffic_is_dropped_until_the_user_opts_out() {
         let neighbour = Neighbour::behind_node(root, "0");
         let net = root.open();
         assert_reaches(&start_task(&net, 2, &[1]).netns, LAN_SERVER);
+        in_netns(&neighbour.netns(), || {
+            sh("ip route add 198.51.100.50 via 198.51.100.1");
+            assert!(dial(Ipv4Addr::new(198, 51, 100, 50), 80).is_none(), "a former floating IP");
+        });
         assert_eq!(net.warnings(), [""; 0]);
         assert!(!neighbour.is_routed());
         assert!(net.warnings().concat().contains("--ip-forward-no-drop"));
