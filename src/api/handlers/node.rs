@@ -100,7 +100,10 @@ pub(super) fn remove(
 /// One warning for each volume or bind source without which a service cannot run elsewhere.
 fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
     let host = &node.description.hostname;
-    let resume = format!("It resumes after 'skep node update --availability active {host}'");
+    let is_down =
+        view.nodes.iter().any(|(it, state)| (it.id, *state) == (node.id, NodeState::Down));
+    let when = if is_down { format!("once {host} is back, and after") } else { "after".to_owned() };
+    let resume = format!("It resumes {when} 'skep node update --availability active {host}'");
     let warning = |(service, name): (String, String)| {
         let remedy = match (is_bind(&name), is_drain) {
             _ if view.standbys.iter().any(|it| it.can_replace(&name)) => {

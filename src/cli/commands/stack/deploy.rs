@@ -118,7 +118,7 @@ pub(super) fn failed_to(verb: &str, kind: &str, name: &str) -> impl FnOnce(CliEr
     let operation = format!("failed to {verb} {kind} {name}");
     move |error| {
         plain(format!(
-            "{operation}: {error}\nFix the cause, and deploy again to complete the stack."
+            "{operation}: {error}\nFix the cause, and run the command again to complete it."
         ))
     }
 }

@@ -274,7 +274,7 @@ impl<'a> Rollout<'a> {
             Defaults::Swarm => format!("stack logs {stack}"),
             Defaults::Compose => format!("compose -p {stack} logs"),
         };
-        lines.push(format!("See 'skep {logs}', fix the cause, and deploy again."));
+        lines.push(format!("See 'skep {logs}', fix the cause, and run the command again."));
         Err(plain(lines.join("\n")))
     }
 }

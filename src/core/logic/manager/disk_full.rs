@@ -46,12 +46,14 @@ impl Manager {
         CommandError::Storage(format!("cannot write the cluster's log: {}", self.last_disk_error))
     }
 
-    /// Adds the disk's error to a task that has ended, but cannot be replaced for now.
+    /// Adds the disk's error to a task that has ended or is outdated, but cannot be replaced for now.
     pub(super) fn explain_deferral(&self, mut task: Arc<Task>) -> Arc<Task> {
+        let is_outdated =
+            || self.committed.service(task.service).is_some_and(|it| task.is_outdated(it));
         let is_stuck = self.leadership != Leadership::Follower
             && self.disk_backoff.is_some()
             && task.desired == TaskState::Running
-            && task.status.state.is_terminal();
+            && (task.status.state.is_terminal() || is_outdated());
         if is_stuck {
             let err = &mut Arc::make_mut(&mut task).status.err;
             let separator = if err.is_empty() { "" } else { "; " };

@@ -58,7 +58,10 @@ fn format_advice(missing: &[String], is_electing: bool) -> String {
             names.join(", ")
         ),
     };
-    format!("{remedy} Tasks keep running; 'skep node ps --local' lists those on this node.")
+    format!(
+        "{remedy} Tasks keep running; 'skep node ps --local' lists those on this node, and 'skep \
+         ps', 'skep logs' and 'skep exec' reach them."
+    )
 }
 
 /// Returns the reason why this manager may not leave without `--force`. As in Docker, a manager

@@ -151,6 +151,11 @@ impl<'a> Transaction<'a> {
         self.node_table.state(node)
     }
 
+    /// Whether a node is down, even if the leader still waits for it.
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.node_state(node) == NodeState::Down || self.node_table.is_awaited(node)
+    }
+
     pub(super) fn is_disk_full(&self, node: NodeId) -> bool {
         self.node_table.is_disk_full(node)
     }

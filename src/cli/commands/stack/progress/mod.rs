@@ -179,8 +179,8 @@ impl Progress {
         }
         if desired > 0 && slots.is_empty() {
             let since = *self.stuck_since.entry(service.id.clone()).or_insert(now);
-            if now - since >= PENDING_TIMEOUT_MILLIS && !snapshot.has_outdated(service) {
-                self.failure.get_or_insert_with(|| "no node can run the service".to_owned());
+            if now - since >= PENDING_TIMEOUT_MILLIS && self.failure.is_none() {
+                self.failure = explain_missing_tasks(service, snapshot);
             }
         }
         let is_up = if self.goal == Goal::Started { has_started } else { self.ready };
@@ -274,6 +274,15 @@ impl Progress {
         let since = *self.stuck_since.entry(latest.id.clone()).or_insert(now);
         (now - since >= limit).then(|| describe(latest, service))
     }
+}
+
+/// Why a service has no task of its current spec. `None` if its update may only be slow.
+fn explain_missing_tasks(service: &Service, snapshot: &Snapshot) -> Option<String> {
+    if !snapshot.has_outdated(service) {
+        return Some("no node can run the service".to_owned());
+    }
+    let mut outdated = snapshot.outdated.iter().filter(|task| task.service_id == service.id);
+    outdated.find(|task| !task.status.err.is_empty()).map(|task| describe(task, service))
 }
 
 fn is_compose(service: &Service) -> bool {

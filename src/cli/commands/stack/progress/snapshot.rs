@@ -141,9 +141,19 @@ pub(in crate::cli) fn is_periodic(service: &Service) -> bool {
 
 /// Marks as pending the tasks whose last reported state hides that they do not serve.
 pub(in crate::cli::commands::stack) fn correct_states(tasks: &mut [Task], nodes: &[Node]) {
+    let slot = |task: &Task| (task.service_id.clone(), task.slot);
+    let others = tasks.iter().filter(|task| !has_ended(task) && down_node(task, nodes).is_none());
+    let replaced: BTreeSet<_> = others.map(slot).collect();
     for task in tasks.iter_mut().filter(|task| !has_ended(task)) {
         if let Some(node) = down_node(task, nodes) {
-            task.status.err = format!("node {} is down", node.description.hostname);
+            let host = &node.description.hostname;
+            task.status.err = format!("node {host} is down");
+            if task.slot > 0 && task.desired_state == "running" && !replaced.contains(&slot(task)) {
+                task.status.err += &format!(
+                    ", and the manager still waits for it: if it is dead, run 'skep node update \
+                     --availability drain {host}'"
+                );
+            }
         } else if task.status.message != MESSAGE_AWAITS_DATA {
             continue;
         }

@@ -94,3 +94,36 @@ fn a_service_converges_or_fails_with_the_cause() {
         assert_eq!(outcomes(restart, snapshots), expected, "{snapshots:?}");
     }
 }
+
+#[test]
+fn a_task_on_a_down_node_gets_a_remedy_until_it_has_a_replacement() {
+    let mut node = crate::model::engine::node::Node { id: "2".into(), ..<_>::default() };
+    (node.status.state, node.description.hostname) = ("down".into(), "pi2".into());
+    let task = |node: &str| Task {
+        slot: 1,
+        node_id: node.into(),
+        desired_state: "running".into(),
+        ..Task::default()
+    };
+    for (mut tasks, end) in
+        [(vec![task("2")], "drain pi2'"), (vec![task("2"), task("")], "is down")]
+    {
+        correct_states(&mut tasks, std::slice::from_ref(&node));
+        assert!(tasks[0].status.err.ends_with(end), "{}", tasks[0].status.err);
+    }
+}
+
+#[test]
+fn an_update_without_new_tasks_fails_with_the_error_of_an_old_one() {
+    for (error, failure) in [("", None), ("full", Some("task .1 is running: full"))] {
+        let mut task = Task { slot: 1, ..Task::default() };
+        (task.status.state, task.status.err) = ("running".into(), error.into());
+        let snapshot = Snapshot { outdated: vec![task], ..Snapshot::default() };
+        let mut progress = Progress::new(Goal::Started, true, None, &snapshot);
+        for now in [0, PENDING_TIMEOUT_MILLIS] {
+            assert_eq!(progress.failure, None);
+            progress.step(now, &Service::default(), &snapshot);
+        }
+        assert_eq!(progress.failure.as_deref(), failure);
+    }
+}

@@ -186,7 +186,7 @@ impl Location {
             );
         };
         let reason = match (tx.node_state(node.id), node.spec.availability) {
-            (NodeState::Down, _) => &format!("is down{}", promote.unwrap_or_default()),
+            _ if tx.is_down(node.id) => &format!("is down{}", promote.unwrap_or_default()),
             (_, Availability::Drain) => &format!("is drained{}", promote.unwrap_or_default()),
             (_, Availability::Pause) => "is paused",
             (NodeState::Unknown, _) => "is not connected",
