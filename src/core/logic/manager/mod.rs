@@ -14,6 +14,7 @@
 //! the first entry of its term is applied. Replies to writes and assignments are sent only after
 //! commit. An idle manager without peers has no deadline.
 
+mod backoff;
 mod bootstrap;
 mod clock;
 mod command;
@@ -137,6 +138,8 @@ struct LeaderState {
     nodes: NodeTable,
     /// Which nodes are down. `nodes` has them as `Unknown` until their tasks are to be replaced.
     failover: Failover,
+    /// Since when each node has not been ready.
+    absent_since: BTreeMap<NodeId, Time>,
     /// When each node last responded.
     last_contact: BTreeMap<NodeId, Time>,
     reports: Reports,

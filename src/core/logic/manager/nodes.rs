@@ -292,6 +292,7 @@ impl Manager {
     }
 
     fn set_state(&mut self, now: Now, id: NodeId, state: NodeState) {
+        self.leader.end_backoffs_if_node_returns(now.mono, id, state);
         let LeaderState { failover, mesh, .. } = &mut self.leader;
         let was_down = failover.is_down(id);
         match state {

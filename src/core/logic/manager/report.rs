@@ -193,6 +193,7 @@ impl Manager {
         if status.state < current.state || &status == current {
             return;
         }
+        let starts = status.state == TaskState::Running && current.state < status.state;
         let early = status.state < TaskState::Running;
         let wait = match early {
             _ if advances_handover(&self.leader.planned, task, status.state) => Span::ZERO,
@@ -208,6 +209,9 @@ impl Manager {
                 pending.due = now.mono + wait;
             }
             pending.status = Some(status);
+            if starts {
+                self.leader.end_backoffs_if_task_has_waited(now.wall, id);
+            }
         }
     }
 

@@ -62,6 +62,8 @@ pub struct ServiceState {
     return_deadlines: BTreeMap<TaskId, Time>,
     /// Tasks whose containers have stopped, or will stop, while their nodes are away.
     interrupted: BTreeSet<TaskId>,
+    /// The next reconciliation shortens each backoff to the policy's own delay.
+    pub(crate) ends_backoff: bool,
     /// Moves in progress: new task to old task.
     moving: BTreeMap<TaskId, TaskId>,
     /// The update in progress.
@@ -167,6 +169,7 @@ fn reconcile_slots(
     nodes::cancel_failed_moves(tx, service_state);
     nodes::reconcile_lost(tx, service_state, wake);
     restart::replace_exited(tx, service_state, wake);
+    restart::end_backoff(tx, service_state);
     moves::stop_tasks(tx);
     schedule::stop_stuck_tasks(tx);
     match tx.service().spec.mode {

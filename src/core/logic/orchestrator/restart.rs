@@ -89,6 +89,24 @@ pub(super) fn replace_exited(
     }
 }
 
+/// Shortens the delay of waiting successors, if requested. Further failures double that delay, so a
+/// service whose dependency is still starting tries again soon.
+pub(super) fn end_backoff(tx: &mut Transaction<'_>, service_state: &mut ServiceState) {
+    if !std::mem::take(&mut service_state.ends_backoff) {
+        return;
+    }
+    let delay = tx.service().spec.task.restart.delay;
+    let backs_off = |task: &Task| task.desired < TaskState::Running && original_delay(task) > delay;
+    for id in tx.tasks_of(tx.service().id) {
+        if tx.task(id).is_some_and(backs_off)
+            && let Some(task) = tx.edit(id)
+        {
+            task.not_before = Some(Wall(task.meta.created.0.saturating_add(delay.0)));
+            service_state.start_times.remove(&id);
+        }
+    }
+}
+
 /// Retries slots where an update's new task exited while the old task is still active.
 pub(super) fn retry(tx: &mut Transaction<'_>) {
     if update::is_paused(tx.service()) {
