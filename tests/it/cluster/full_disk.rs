@@ -76,9 +76,9 @@ fn a_manager_with_a_full_disk_serves_commands_through_the_leader() {
     }
     let configs = |node: &Node| node.ok(&["config", "ls", "--format", "{{.Name}}"]);
     assert_eq!(configs(full), "a\nb\nc");
+    assert_keys_are_current(full, &cluster.nodes[1]);
     free_space(full, 3);
     assert_errors_are_logged_once(full);
-    assert_keys_are_current(full, &cluster.nodes[1]);
 
     // With space, it catches up and can replace another manager in the quorum.
     std::fs::remove_file(&ballast).expect("ballast");

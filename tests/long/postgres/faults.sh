@@ -155,7 +155,7 @@ fault_kill_daemon() {
 
 fault_kill_shim() {
   local shim
-  shim=$(pgrep -of "skep shim .*$swarm_dir/.*/tasks/$1( |$)") || die "task $1 has no shim"
+  shim=$(pgrep -of "^[^ ]* shim .*$swarm_dir/.*/tasks/$1( |$)") || die "task $1 has no shim"
   kill -9 "$shim"
   wait_for "a new task" is_replaced "$1"
 }

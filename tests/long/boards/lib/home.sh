@@ -22,6 +22,6 @@ exec_at_home() {
 
 # Runs a shell command as the board's user would, with `skep` on the PATH.   usage: at_home NODE COMMAND
 at_home() (
-  export PATH=$swarm_dir/$1/data/bin:$PATH SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock
-  exec_at_home "$1" bash -ec "$2"
+  local dir=$swarm_dir/$1
+  exec_at_home "$1" env "PATH=$dir/data/bin:$PATH" "SKEP_HOST=unix://$dir/exec/skep.sock" bash -ec "$2"
 )
