@@ -97,6 +97,7 @@ pub(super) fn read(options: &Options, runtime: &Runtime) -> HostInfo {
             volumes: None,
             outbound_only: None,
             removed_copies: Vec::new(),
+            binds: Vec::new(),
         },
         kernel,
         os: os_name(),

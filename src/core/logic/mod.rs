@@ -14,6 +14,7 @@
 pub mod allocator;
 pub mod cluster_events;
 pub mod codec;
+pub mod data;
 pub mod dispatcher;
 pub mod failover;
 pub mod failure_detector;
@@ -36,6 +37,5 @@ pub mod store;
 pub mod template;
 pub mod volume_moves;
 pub mod volume_usage;
-pub mod volumes;
 pub mod worker;
 pub mod worker_session;

@@ -41,13 +41,14 @@ impl Node {
         self.description.feature_level.unwrap_or(BASE_LEVEL)
     }
 
-    /// The node's entry for a named volume, if it reports one.
+    /// The node's entry for a named volume or a bind source, if it reports one.
     #[must_use]
     pub fn volume(&self, name: &str) -> Option<&NodeVolume> {
-        self.description.volumes.iter().flatten().find(|volume| volume.name == name)
+        self.description.copies().find(|copy| copy.name == name)
     }
 
-    /// Whether the node's complete report does not list the volume. Nodes report no bind sources.
+    /// Whether the node's complete report does not list the volume. Only the node itself notices
+    /// that a bind source is missing.
     #[must_use]
     pub fn lacks_volume(&self, name: &str) -> bool {
         self.reports_all_volumes() && !is_bind(name) && self.volume(name).is_none()
@@ -197,6 +198,17 @@ pub struct NodeDescription {
     /// The IDs of the copies of volumes that the user has recently removed or replaced.
     #[serde(with = "Advisory::<7>")]
     pub removed_copies: Vec<u64>,
+    /// The bind sources that have a stamp on this node, sorted by path; at most
+    /// [`NODE_VOLUMES_MAX`].
+    #[serde(with = "Advisory::<11>")]
+    pub binds: Vec<NodeVolume>,
+}
+
+impl NodeDescription {
+    /// The node's named volumes and bind sources.
+    pub fn copies(&self) -> impl Iterator<Item = &NodeVolume> {
+        self.volumes.iter().flatten().chain(&self.binds)
+    }
 }
 
 /// Operating system and architecture, using Docker's names.

@@ -322,6 +322,12 @@ impl TaskStatus {
     pub fn is_unhealthy(&self) -> bool {
         self.state == TaskState::Running && self.message == MESSAGE_UNHEALTHY
     }
+
+    /// Whether the node does not start the task, because its data is not there.
+    #[must_use]
+    pub fn awaits_data(&self) -> bool {
+        self.message == super::volume_copy::MESSAGE_AWAITS_DATA
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,9 @@ use crate::base::collections::BTreeMap;
 /// The feature level from which claims name a copy, and cover bind mounts.
 pub const LEVEL: u32 = 7;
 
+/// The feature level from which bind sources have stamps, and can move.
+pub const BIND_LEVEL: u32 = 11;
+
 /// How many IDs of removed copies a node keeps, besides those that a claim still names. The oldest
 /// is dropped first.
 const REMOVED_MAX: usize = 64;
@@ -47,8 +50,8 @@ impl Stamp {
     }
 }
 
-/// What a claim requires of its node's copy. For a bind source it is the default, which only
-/// requires that the path exists.
+/// What a claim requires of its node's copy. For a bind source without a stamp it is the default,
+/// which only requires that the path exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimedCopy {
     /// The stamp that the node last reported.
@@ -58,6 +61,10 @@ pub struct ClaimedCopy {
     /// Another node may take the claim while this one is off. Set only in a node's [`Claims`].
     #[serde(with = "Since::<9>")]
     pub has_standby: bool,
+    /// Set only in a node's [`Claims`], for a bind source that services now use on another node: the
+    /// inode number there. This node sets the copy with [`Self::stamp`] aside.
+    #[serde(with = "Since::<11>")]
+    pub superseded_by: Option<u64>,
 }
 
 /// The claims on one node, by volume name or bind source.
@@ -86,8 +93,10 @@ impl ClaimedCopy {
     /// If the task would start on empty or older data that the user has not chosen.
     pub fn check(&self, found: Option<Stamp>, removed: &[u64]) -> Result<(), Mismatch> {
         match found {
+            _ if self.superseded_by.is_some() => Err(Mismatch::Outdated),
             _ if self.was_removed(found, removed) => Ok(()),
             None => Err(Mismatch::Missing),
+            Some(_) if self.stamp.id == 0 => Ok(()),
             Some(it) if it.id == self.stamp.id && it.generation >= self.stamp.generation => Ok(()),
             // The claim is older than the copy, as after a restore.
             Some(it) if it.generation > self.generation => Ok(()),
@@ -156,7 +165,7 @@ mod tests {
 
     #[test]
     fn only_the_claimed_copy_or_the_users_choice_passes() {
-        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 3, has_standby: false };
+        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 3, ..<_>::default() };
         for (found, removed, expected, raised) in [
             (Some(stamp(7, 2)), &[][..], Ok(()), Some(stamp(7, 3))),
             (Some(stamp(7, 3)), &[], Ok(()), None),
@@ -178,7 +187,7 @@ mod tests {
     #[test]
     fn removing_one_volume_of_a_move_does_not_excuse_the_loss_of_another() {
         let claimed =
-            ClaimedCopy { stamp: Stamp::of_move(9, "db"), generation: 2, has_standby: false };
+            ClaimedCopy { stamp: Stamp::of_move(9, "db"), generation: 2, ..<_>::default() };
         assert_eq!(claimed.check(None, &[Stamp::of_move(9, "uploads").id]), Err(Mismatch::Missing));
         assert_eq!(
             claimed.stamp.id, 0x16b5_f8e4_b878_850e,
@@ -188,7 +197,7 @@ mod tests {
 
     #[test]
     fn removals_are_bounded_and_keep_the_claimed_copy() {
-        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 2, has_standby: false };
+        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 2, ..<_>::default() };
         let (claims, mut removed) = (Claims::from([("db".to_owned(), claimed)]), Vec::new());
         record_removal(&mut removed, &claims, "released", stamp(5, 1));
         record_removal(&mut removed, &claims, "db", claimed.stamp);

@@ -80,7 +80,14 @@ fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeError> {
         _ => (KIND_DEVICE, false),
     };
     let size = measure.then(|| measure_tree(path, &metadata, MEASURE_TIME_MAX));
-    Ok(DataStatus { exists: true, has_content, kind: kind.to_owned(), is_network, size })
+    Ok(DataStatus {
+        exists: true,
+        has_content,
+        kind: kind.to_owned(),
+        is_network,
+        size,
+        version: None,
+    })
 }
 
 /// Stays on the file system of `root`, follows no symbolic link, and skips what it cannot read.

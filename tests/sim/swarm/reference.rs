@@ -6,6 +6,7 @@ use std::sync::Arc;
 use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep::logic::codec;
+use skep::logic::data::VolumeRecord;
 use skep::logic::raft::io::{Entry, Payload};
 use skep::logic::restore::hold_reason;
 use skep::logic::security::trust::TrustRecord;
@@ -15,7 +16,7 @@ use skep::model::object::{Object, ObjectId};
 use skep::model::service::{Mode, PublishMode, Service, UpdateOrder};
 use skep::model::standby::{self, Standby};
 use skep::model::task::{Task, TaskState};
-use skep::model::volume::{self, VolumeRecord};
+use skep::model::volume;
 use skep::model::volume_move::{self, VolumeMove};
 
 use super::volumes::names_a_remedy;

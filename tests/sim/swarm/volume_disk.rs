@@ -135,7 +135,7 @@ impl VolumeDisk {
             name: name.clone(),
             local: true,
             stamp: copy.stamp,
-            image_path: String::new(),
+            ..<_>::default()
         };
         (self.copies.iter().map(describe).collect(), self.current.removed.clone())
     }

@@ -16,6 +16,7 @@ use crate::base::id::{
     ConfigId, Id, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
 use crate::base::time::Time;
+use crate::logic::data::VolumeRecord;
 use crate::logic::mesh;
 use crate::logic::raft::io as raft;
 use crate::logic::raft::io::{Snapshot, Ticket, Write};
@@ -33,7 +34,7 @@ use crate::model::resource::Resource;
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
-use crate::model::volume::{ClaimCommand, VolumeRecord};
+use crate::model::volume::ClaimCommand;
 use crate::model::volume_copy::Claims;
 use crate::model::volume_move::{MoveCommand, VolumeMove};
 

@@ -13,8 +13,8 @@
 use super::transaction::Transaction;
 use super::{update, volumes};
 use crate::base::id::TaskId;
+use crate::logic::data::exclusive_volume;
 use crate::logic::store::Store;
-use crate::logic::volumes::exclusive_volume;
 use crate::model::node::NodeState;
 use crate::model::service::{MountKind, PublishMode, TaskSpec};
 use crate::model::task::{Task, TaskState};

@@ -7,8 +7,8 @@
 use super::transaction::{SlotKey, Slots, Transaction, creation_order, status};
 use super::{handover, moves, restart, update, volumes};
 use crate::base::id::{NodeId, TaskId};
+use crate::logic::data::named_mounts;
 use crate::logic::scheduler::MemoryPolicy;
-use crate::logic::volumes::named_mounts;
 use crate::logic::{allocator, scheduler};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::Mode;

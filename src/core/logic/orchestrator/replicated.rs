@@ -7,7 +7,7 @@ use super::{restart, update, volumes};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
-use crate::logic::volumes::named_mounts;
+use crate::logic::data::named_mounts;
 use crate::model::task::{Task, TaskState};
 
 /// Scales up into the lowest free slots. For scaling down, see `surplus_slots`.

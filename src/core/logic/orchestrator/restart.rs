@@ -18,7 +18,7 @@ use super::transaction::{SlotKey, Transaction};
 use super::{ServiceState, WakeTime, handover, jobs, reaper, update};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time, Wall};
-use crate::logic::volumes::exclusive_volume;
+use crate::logic::data::exclusive_volume;
 use crate::model::compose_labels::is_compose;
 use crate::model::service::{RestartCondition, RestartPolicy, Service};
 use crate::model::task::{Task, TaskState};

@@ -12,6 +12,7 @@ use crate::base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::allocator::AddressPicker;
+use crate::logic::data::VolumeRecord;
 use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::scheduler::{NodeTable, Overlay};
 use crate::logic::store::Store;
@@ -24,7 +25,7 @@ use crate::model::resource::Resource;
 use crate::model::service::{Labels, Mode, Service};
 use crate::model::standby::{self, Standby};
 use crate::model::task::{Task, TaskState, TaskStatus};
-use crate::model::volume::{self, NodeVolume, VolumeRecord};
+use crate::model::volume::{self, NodeVolume};
 use crate::model::volume_copy;
 use crate::model::volume_move::{self, VolumeMove};
 

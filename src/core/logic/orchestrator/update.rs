@@ -14,7 +14,7 @@ use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time};
 use crate::logic::allocator;
-use crate::logic::volumes::exclusive_volume;
+use crate::logic::data::exclusive_volume;
 use crate::model::service::{
     FailureAction, Mode, OnDisconnect, Service, UpdateConfig, UpdateOrder, UpdateState,
     UpdateStatus,

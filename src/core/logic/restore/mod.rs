@@ -38,10 +38,11 @@ pub(crate) use self::merge::merge;
 use crate::base::id::{NodeId, ResourceId};
 use crate::base::time::{Span, Wall};
 use crate::logic::codec::{self, CodecError};
+use crate::logic::data::VolumeRecord;
+use crate::logic::data::copy_problem;
 use crate::logic::mesh::MeshRecord;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::logic::volumes::copy_problem;
 use crate::logic::worker::Worker;
 use crate::model::address::stored_address;
 use crate::model::cluster::{Cluster, FEATURE_LEVEL, Fence};
@@ -59,7 +60,7 @@ use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
 use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
 use crate::model::standby::ReportedCopy;
 use crate::model::task::Task;
-use crate::model::volume::{self, VolumeRecord};
+use crate::model::volume;
 use crate::model::volume_move::{self, Phase, VolumeMove};
 
 /// How long a leader waits for the workers before it replaces their tasks.

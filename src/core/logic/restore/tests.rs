@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};
+use crate::logic::data::VolumeRecord;
 use crate::logic::fixture;
 use crate::model::task::{Address, TaskState};
-use crate::model::volume::{self, Claim, NodeVolume, VolumeRecord};
+use crate::model::volume::{self, Claim, NodeVolume};
 use crate::model::volume_copy::{MESSAGE_AWAITS_DATA, Mismatch, Stamp};
 use crate::model::volume_move::{self, Phase, VolumeMove};
 
@@ -81,7 +82,9 @@ fn claimed(id: u128, name: &str, released: &[u128]) -> Object {
         id,
         volume::RESOURCE_KIND,
         name,
-        VolumeRecord { claims, released, ..<_>::default() }.encode().unwrap(),
+        VolumeRecord::from(crate::logic::data::RecordFields { claims, released, ..<_>::default() })
+            .encode()
+            .unwrap(),
     )
 }
 

@@ -32,6 +32,7 @@ pub use self::stored::Stored;
 use crate::base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
+use crate::logic::data::VolumeRecord;
 use crate::model::cluster::Cluster;
 use crate::model::name::Name;
 use crate::model::network::Network;
@@ -41,7 +42,7 @@ use crate::model::payload::{Config, Secret};
 use crate::model::resource::Resource;
 use crate::model::service::Service;
 use crate::model::task::Task;
-use crate::model::volume::{self, VolumeRecord};
+use crate::model::volume;
 use crate::model::volume_move::{self, VolumeMove};
 
 /// Number of request results cached for deduplication. A retry of an older request is treated as

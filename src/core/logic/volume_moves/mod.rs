@@ -25,8 +25,8 @@ mod phase;
 use crate::base::collections::BTreeSet;
 
 pub use self::coordinator::Coordinator;
+use super::data::named_mounts;
 use super::manager::io::View;
-use super::volumes::named_mounts;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::model::node::{Node, NodeState};

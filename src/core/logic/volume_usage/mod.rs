@@ -8,10 +8,10 @@ use crate::base::collections::{BTreeMap, BTreeSet};
 pub use self::warnings::{
     copy_choice_warning, dropped_data_warning, start_first_warning, unclaimed_bind_warning,
 };
+use super::data::{local_data, named_mounts};
 use super::manager::io::View;
 use super::orchestrator::status;
 use super::template::{self, Context};
-use super::volumes::{local_data, named_mounts};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::model::host_path::may_hold_data;

@@ -3,12 +3,11 @@
 
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
+use crate::logic::data::{copy_problem, local_data, named_mounts};
 use crate::logic::manager::io::View;
 use crate::logic::restore::hold_reason;
-use crate::logic::volumes::{copy_problem, local_data, named_mounts};
 use crate::model::service::Service;
 use crate::model::volume::is_bind;
-use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 /// Why no task may use the claimed copy of a volume on a node, with the remedy.
 #[must_use]
@@ -66,7 +65,7 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
         }
     }
     // Only its node knows that a bind source is missing.
-    let waiting = view.tasks.iter().filter(|it| it.status.message == MESSAGE_AWAITS_DATA);
+    let waiting = view.tasks.iter().filter(|it| it.status.awaits_data());
     for task in waiting.filter(|it| it.is_active()) {
         found.entry(task.service_name.as_str()).or_insert_with(|| [task.status.err.clone()].into());
     }

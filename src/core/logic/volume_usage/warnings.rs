@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::image_path;
 use crate::base::collections::BTreeSet;
+use crate::logic::data::{exclusive_volume, local_data, named_mounts};
 use crate::logic::manager::io::View;
 use crate::logic::orchestrator::satisfies_constraints;
-use crate::logic::volumes::{exclusive_volume, local_data, named_mounts};
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::DataLabels;
 use crate::model::node::Node;

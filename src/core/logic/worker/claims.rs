@@ -8,7 +8,7 @@ use super::io::Output;
 use super::task_machine::TaskMachine;
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
-use crate::logic::volumes::named_mounts;
+use crate::logic::data::named_mounts;
 use crate::model::local_data::{overlaps, parse_volume_name};
 use crate::model::service::Mount;
 use crate::model::task::Task;

@@ -10,7 +10,7 @@ use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::base::time::Now;
-use crate::logic::volumes::named_mounts;
+use crate::logic::data::named_mounts;
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::{DataLabels, overlaps};
 use crate::model::service::Mount;

@@ -77,7 +77,17 @@ engine! {
             /// It is on a network file system, or would be created on one.
             is_network: bool,
         }
-        omit { size: Option<DataSize> }
+        omit { size: Option<DataSize>, version: Option<DataVersion> }
+    }
+
+    /// Identifies the content of a small file or directory. A node sends it for `version=true`.
+    DataVersion {
+        always {
+            /// Covers the names, types, link targets and content, but no times or owners.
+            digest: String,
+            /// The latest modification time, in microseconds since 1970.
+            modified: u64,
+        }
     }
 
     /// The total size of some files, and the time of their last change.

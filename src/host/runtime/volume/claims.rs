@@ -315,7 +315,7 @@ impl Volumes {
             })
         });
         let image_path = labels.remove(LABEL_IMAGE_PATH).unwrap_or_default();
-        Some(NodeVolume { name, local: is_node_local(&options), stamp, image_path })
+        Some(NodeVolume { name, local: is_node_local(&options), stamp, image_path, inode: 0 })
     }
 
     /// `None` if the stamp is missing or damaged.
@@ -398,7 +398,7 @@ mod tests {
         let (stamp, node) = (Stamp { id: 300, generation: 2 }, Some(NodeId::new(2)));
         let claims = Claims::from([(
             "data".to_owned(),
-            ClaimedCopy { stamp, generation: 3, has_standby: false },
+            ClaimedCopy { stamp, generation: 3, ..<_>::default() },
         )]);
         let record = Record { node, claims, removed: vec![299] };
         let hex =

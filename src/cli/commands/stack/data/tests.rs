@@ -146,8 +146,14 @@ fn add_fact(cluster: &mut Cluster, fact: &str) {
         }
         [kind, name, node] => {
             let (has_content, is_network) = (kind == "content", kind == "network");
-            let status =
-                DataStatus { exists: true, has_content, kind: kind.into(), is_network, size: None };
+            let status = DataStatus {
+                exists: true,
+                has_content,
+                kind: kind.into(),
+                is_network,
+                size: None,
+                version: None,
+            };
             cluster.statuses.entry(name.into()).or_default().insert(node.into(), Some(status));
         }
         _ => panic!("unknown fact {fact}"),

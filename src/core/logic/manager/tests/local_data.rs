@@ -17,7 +17,7 @@ use crate::model::volume_move::{MoveCommand, Phase};
 
 pub(super) fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
     let stamp = Stamp { id, generation };
-    NodeVolume { name: name.to_owned(), local: true, stamp, image_path: String::new() }
+    NodeVolume { name: name.to_owned(), local: true, stamp, image_path: String::new(), inode: 0 }
 }
 
 impl Swarm {

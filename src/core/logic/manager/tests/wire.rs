@@ -14,6 +14,7 @@ use crate::base::id::{
 };
 use crate::base::time::{Span, Wall};
 use crate::logic::codec::{self, CodecError};
+use crate::logic::data::VolumeRecord;
 use crate::logic::fixture;
 use crate::logic::manager::io::{
     Adopted, Assignments, Command, CommandError, Fence, Payload, Report,
@@ -34,7 +35,7 @@ use crate::model::service::sharing::{Share, Sharing};
 use crate::model::service::{ContainerOptions, LocalNetwork};
 use crate::model::standby::{self, Copied, Freshness, Goal, Settings, Standby, StandbyCommand};
 use crate::model::task::{Task, TaskState, TaskStatus};
-use crate::model::volume::{ClaimCommand, NodeVolume, VolumeRecord};
+use crate::model::volume::{ClaimCommand, NodeVolume};
 use crate::model::volume_copy::{ClaimedCopy, Stamp};
 use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
@@ -450,7 +451,7 @@ fn level_7_messages() {
     let mut golden = Golden::new(7);
     level_7_commands().into_iter().for_each(|command| golden.add_command(command));
     let (stamp, image_path) = (Stamp { id: 300, generation: 2 }, "/db".to_owned());
-    let claimed = ClaimedCopy { stamp, generation: 3, has_standby: false };
+    let claimed = ClaimedCopy { stamp, generation: 3, ..<_>::default() };
 
     let plain = assignments(sample::task());
     let sent = Assignments { claims: Some([("data".to_owned(), claimed)].into()), ..plain.clone() };
@@ -458,8 +459,13 @@ fn level_7_messages() {
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
 
     let mut node = level_2_node();
-    let volume =
-        NodeVolume { name: "data".to_owned(), local: true, stamp, image_path: image_path.clone() };
+    let volume = NodeVolume {
+        name: "data".to_owned(),
+        local: true,
+        stamp,
+        image_path: image_path.clone(),
+        inode: 0,
+    };
     (node.description.volumes, node.description.removed_copies) = (Some(vec![volume]), vec![299]);
     let [entry, plain] =
         [node, level_2_node()].map(|it| sample::entry(vec![Object::Node(Box::new(it)); 2]));
@@ -467,8 +473,13 @@ fn level_7_messages() {
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
 
     let copies = [(NodeId::new(2), claimed)].into();
-    let record =
-        VolumeRecord { copies, generation: 3, image_path, lost_generation: 2, ..<_>::default() };
+    let record = VolumeRecord::from(crate::logic::data::RecordFields {
+        copies,
+        generation: 3,
+        image_path,
+        lost_generation: 2,
+        ..<_>::default()
+    });
     let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);
     golden.add("volume", &record, encode, |it| VolumeRecord::decode(it).map_err(CodecError::Wire));
     expect_file!["../../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);
@@ -558,8 +569,12 @@ fn level_9_messages() {
     let state = LocalState { standby_copies: vec![copy], ..LocalState::default() };
     assert_eq!(state.encode(8), LocalState::default().encode(8));
     golden.add("local_state", &state, LocalState::encode, LocalState::decode);
-    let claimed =
-        ClaimedCopy { stamp: Stamp { id: 300, generation: 2 }, generation: 3, has_standby: true };
+    let claimed = ClaimedCopy {
+        stamp: Stamp { id: 300, generation: 2 },
+        generation: 3,
+        has_standby: true,
+        superseded_by: None,
+    };
     let claims = Some([("data".to_owned(), claimed)].into());
     let sent = Assignments { claims, ..assignments(sample::task()) };
     assert_eq!(wire::encode_assignments(&sent, 8), refused);

@@ -12,8 +12,8 @@ use super::standby;
 use super::transaction::Transaction;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
+use crate::logic::data::named_mounts;
 use crate::logic::volume_moves::mounted_volume;
-use crate::logic::volumes::named_mounts;
 use crate::model::task::{Task, TaskState};
 use crate::model::volume_move::{Phase, VolumeMove};
 

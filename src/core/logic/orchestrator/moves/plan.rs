@@ -8,12 +8,12 @@
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
+use crate::logic::data::{NamedMount, local_data, named_mounts, shared_data};
 use crate::logic::orchestrator::standby;
 use crate::logic::orchestrator::transaction::{SlotKey, Transaction, satisfies_constraints};
 use crate::logic::orchestrator::volumes::{
     claimed_beside, copies, group_members, is_remote, problem,
 };
-use crate::logic::volumes::{NamedMount, local_data, named_mounts, shared_data};
 use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, path_volume_name};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::{Mode, Service};

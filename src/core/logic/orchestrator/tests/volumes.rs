@@ -3,11 +3,12 @@
 use std::fmt::Write as _;
 
 use super::{Harness, letter, node_id};
+use crate::logic::data::VolumeRecord;
 use crate::logic::orchestrator::{Transaction, release_volume, update_records};
 use crate::logic::scheduler::NodeTable;
 use crate::model::object::Object;
 use crate::model::resource::Resource;
-use crate::model::volume::{Claim, NodeVolume, VolumeRecord};
+use crate::model::volume::{Claim, NodeVolume};
 
 impl Harness {
     /// `VOLUME NODE`: the service `other` claims the volume there.

@@ -10,15 +10,16 @@ use super::{
 };
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
+use crate::logic::data::VolumeRecord;
+use crate::logic::data::named_mounts;
 use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
 use crate::logic::orchestrator::{moves, standby};
-use crate::logic::volumes::named_mounts;
 use crate::model::name::Name;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::service::Service;
 use crate::model::task::Task;
-use crate::model::volume::{Claim, ClaimCommand, VolumeRecord, describe, is_bind};
-use crate::model::volume_copy::{MESSAGE_AWAITS_DATA, Stamp};
+use crate::model::volume::{Claim, ClaimCommand, describe, is_bind};
+use crate::model::volume_copy::Stamp;
 use crate::model::volume_move::{Phase, VolumeMove};
 
 /// The longest claimed path in bytes, as in Linux. A longer one is refused.
@@ -221,7 +222,7 @@ fn replaceable_nodes(
 }
 
 fn is_in_use(tx: &Transaction<'_>, name: &str, claim: &Claim) -> bool {
-    let is_waiting = |task: &Task| task.status.message == MESSAGE_AWAITS_DATA;
+    let is_waiting = |task: &Task| task.status.awaits_data();
     tasks_using(tx, name, claim).any(|task| task.should_run() && !is_waiting(task))
 }
 

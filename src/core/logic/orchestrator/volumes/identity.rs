@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use super::{claiming_service, has_started, is_remote, local_data, tasks_using};
 use crate::base::id::{NodeId, ServiceId, TaskId};
+use crate::logic::data::VolumeRecord;
+use crate::logic::data::{NamedMount, copy_problem, named_mounts, newer_copy};
 use crate::logic::orchestrator::moves;
 use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::volumes::{NamedMount, copy_problem, named_mounts, newer_copy};
 use crate::model::node::Node;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{RESOURCE_KIND, VolumeRecord, is_bind};
+use crate::model::volume::{RESOURCE_KIND, is_bind};
 
 /// Why no task may use the claimed copy on a node.
 pub(in crate::logic::orchestrator) fn problem(

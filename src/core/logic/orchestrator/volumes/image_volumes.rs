@@ -9,14 +9,15 @@
 
 use super::has_started;
 use crate::base::id::TaskId;
+use crate::logic::data::VolumeRecord;
+use crate::logic::data::{LocalData, named_mounts};
 use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::volumes::{LocalData, named_mounts};
 use crate::model::local_data::{
     LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, parse_volume_name, path_volume_name,
 };
 use crate::model::service::{Mode, Mount, ServiceSpec};
 use crate::model::task::Task;
-use crate::model::volume::{self, VolumeRecord};
+use crate::model::volume;
 
 /// Whether the service keeps the paths that its image declares: it is a single replica of a stack.
 pub(in crate::logic::orchestrator) fn keeps_image_volumes(spec: &ServiceSpec) -> bool {

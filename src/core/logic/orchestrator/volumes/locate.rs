@@ -17,8 +17,8 @@ use super::{
 };
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, TaskId};
+use crate::logic::data::{LocalData, follows_group, shared_data};
 use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
-use crate::logic::volumes::{LocalData, follows_group, shared_data};
 use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, overlaps};
 use crate::model::name::Name;
 use crate::model::node::{Availability, NodeState};

@@ -36,13 +36,13 @@ use super::transaction::{SlotKey, Transaction};
 use super::{moves, nodes};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
-use crate::logic::volumes::{LocalData, NamedMount, named_mounts};
+use crate::logic::data::VolumeRecord;
+use crate::logic::data::{LocalData, NamedMount, named_mounts};
 use crate::model::name::Name;
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{CLAIMS_MAX, Claim, VolumeRecord, is_bind};
-use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
+use crate::model::volume::{CLAIMS_MAX, Claim, is_bind};
 
 /// Brings the service's claims up to date, and replaces tasks that are not on their data's node.
 pub(super) fn reconcile_claims(tx: &mut Transaction<'_>) {
@@ -103,7 +103,7 @@ pub(super) fn node_after_move(tx: &Transaction<'_>, task: &Task, node: NodeId) -
 /// The task's local data. Bind sources count only once every manager knows their claims.
 fn local_data(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
     let Some(service) = tx.service_of(task) else { return Vec::new() };
-    let mut data = crate::logic::volumes::local_data(&service.spec, task);
+    let mut data = crate::logic::data::local_data(&service.spec, task);
     data.retain(|it| !is_bind(&it.name) || tx.identifies_copies());
     data
 }
@@ -115,7 +115,7 @@ fn claimable_data(tx: &Transaction<'_>, task: &Task) -> Vec<String> {
 
 /// Whether the task may have used its data. After a reboot, even a `Running` one may wait for it.
 fn has_started(task: &Task) -> bool {
-    task.status.state >= TaskState::Starting && task.status.message != MESSAGE_AWAITS_DATA
+    task.status.state >= TaskState::Starting && !task.status.awaits_data()
 }
 
 fn service_claim(tx: &Transaction<'_>, name: &str, task: &Task) -> Option<Claim> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::{Merge, claimed_data};
 use crate::base::id::{NodeId, ResourceId, TaskId};
+use crate::logic::data::VolumeRecord;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::restore::volume_object;
 use crate::model::name::Name;
@@ -16,7 +17,7 @@ use crate::model::node::Node;
 use crate::model::object::Object;
 use crate::model::service::ServiceSpec;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{self, CLAIMS_MAX, Claim, VolumeRecord, is_bind};
+use crate::model::volume::{self, CLAIMS_MAX, Claim, is_bind};
 use crate::model::volume_copy::{ClaimedCopy, LEVEL, MESSAGE_AWAITS_DATA, Stamp};
 
 impl Merge {
@@ -140,9 +141,9 @@ impl Merge {
             } else if is_awaited {
                 // The ID of the awaited copy was lost with the store. Any unused one takes its place.
                 let id = u64::try_from(unused_id % u128::from(u64::MAX)).map_or(1, |it| it + 1);
-                ClaimedCopy { stamp: Stamp { id, generation }, generation, has_standby: false }
+                ClaimedCopy { stamp: Stamp { id, generation }, generation, ..<_>::default() }
             } else {
-                ClaimedCopy { stamp, generation, has_standby: false }
+                ClaimedCopy { stamp, generation, ..<_>::default() }
             };
             let is_identified = is_bind(&name) || is_awaited || stamp.generation > 0;
             if self.level >= LEVEL && is_identified && !record.copies.contains_key(&node.id) {

@@ -33,10 +33,10 @@ use super::{
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, ResourceId, ServiceId};
 use crate::base::time::Wall;
+use crate::logic::data::{NamedMount, local_data, named_mounts};
 use crate::logic::mesh::MeshRecord;
 use crate::logic::orchestrator::{satisfies_constraints, status};
 use crate::logic::store::{Lease, Store};
-use crate::logic::volumes::{NamedMount, local_data, named_mounts};
 use crate::model::address::host_of;
 use crate::model::encoding::schema;
 use crate::model::network::Network;

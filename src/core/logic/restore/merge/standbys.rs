@@ -135,7 +135,7 @@ impl Merge {
             record.released.remove(&holder);
             record.copies.remove(&old);
             let generation = stamp.generation;
-            record.copies.insert(holder, ClaimedCopy { stamp, generation, has_standby: false });
+            record.copies.insert(holder, ClaimedCopy { stamp, generation, ..<_>::default() });
             record.generation = record.generation.max(generation);
             self.put_volume(&name, &record);
         }

@@ -2,13 +2,14 @@
 //! writer, and whether a claimed copy is safe to use.
 
 use crate::base::id::NodeId;
+use crate::logic::data::VolumeRecord;
 use crate::logic::template::{self, Context};
 use crate::model::compose_labels::is_compose;
 use crate::model::local_data::DataLabels;
 use crate::model::node::{Node, NodeDescription};
 use crate::model::service::{Labels, Mode, Mount, MountKind, ServiceSpec, TaskSpec};
 use crate::model::task::Task;
-use crate::model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE, VolumeRecord};
+use crate::model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE};
 use crate::model::volume_copy::{LEVEL, Mismatch};
 
 /// Which tasks of a service see the same data under a volume name.
@@ -256,18 +257,15 @@ mod tests {
             node(2, Stamp { id: 9, generation: other }),
         ];
         let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
-        let claimed = ClaimedCopy {
-            stamp: Stamp { id: 1, generation: 1 },
-            generation: 1,
-            has_standby: false,
-        };
-        let record = VolumeRecord {
+        let claimed =
+            ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1, ..<_>::default() };
+        let record = VolumeRecord::from(crate::logic::data::RecordFields {
             claims: vec![Claim { service, node: id, node_name, provisional: None }],
             copies: [(id, claimed)].into(),
             released: [nodes[1].id].into(),
             generation: 2,
-            ..VolumeRecord::default()
-        };
+            ..<_>::default()
+        });
         copy_problem("data", &record, &nodes[0], nodes.iter()).is_some()
     }
 
