@@ -191,7 +191,7 @@ fn fail_move(store: &Store, resource: &Resource) -> Option<Vec<Object>> {
     let unpublished = old.volumes.iter().filter(|_| old.phase == Phase::Committed);
     let volumes = unpublished.filter_map(|name| {
         let mut record = store.volume(name);
-        record.released.remove(&old.from);
+        record.reinstate(|node| node == old.from);
         volume_object(store, name, &record, None)
     });
     let mut objects: Vec<_> = volumes.collect();
@@ -322,7 +322,7 @@ pub fn status(store: &Store) -> Option<RestoreStatus> {
     let mut record = read(store).or_else(|| (!absent.is_empty()).then(settled))?;
     record.pending.extend(absent.into_keys());
     let missing = record.pending.iter().filter_map(|id| store.node(*id)).map(|node| {
-        let claimed = store.volumes().filter(|(_, it)| it.claims.iter().any(|c| c.node == node.id));
+        let claimed = store.volumes().filter(|(_, it)| it.is_claimed_on(node.id));
         MissingNode {
             id: node.id.to_string(),
             hostname: node.description.hostname.clone(),

@@ -5,7 +5,7 @@ use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};
 use crate::logic::data::VolumeRecord;
 use crate::logic::fixture;
 use crate::model::task::{Address, TaskState};
-use crate::model::volume::{self, Claim, NodeVolume};
+use crate::model::volume::{self, NodeVolume};
 use crate::model::volume_copy::{MESSAGE_AWAITS_DATA, Mismatch, Stamp};
 use crate::model::volume_move::{self, Phase, VolumeMove};
 
@@ -75,17 +75,10 @@ fn reconnect_with(store: &mut Store, id: u128, tasks: Vec<Task>, volume: Option<
 
 /// The resource of a volume that `web` claims on node 2.
 fn claimed(id: u128, name: &str, released: &[u128]) -> Object {
-    let (service, node_name) = ("web".to_owned(), "two".to_owned());
-    let claims = vec![Claim { service, node: NodeId::new(2), node_name, provisional: None }];
-    let released = released.iter().map(|id| NodeId::new(*id)).collect();
-    resource(
-        id,
-        volume::RESOURCE_KIND,
-        name,
-        VolumeRecord::from(crate::logic::data::RecordFields { claims, released, ..<_>::default() })
-            .encode()
-            .unwrap(),
-    )
+    let mut record = VolumeRecord::default();
+    record.claim("web", &fixture::node(2), None);
+    released.iter().for_each(|id| record.release(NodeId::new(*id)));
+    resource(id, volume::RESOURCE_KIND, name, record.encode().unwrap())
 }
 
 fn active(store: &Store) -> Vec<TaskId> {
@@ -181,8 +174,7 @@ fn a_waiting_task_is_stopped_if_another_node_has_the_claim() {
 fn the_source_of_an_unpublished_move_keeps_its_copy() {
     for (phase, is_released) in [(Phase::Committed, false), (Phase::Published, true)] {
         let store = restored(vec![volume_move(phase), claimed(1, "data", &[3])]);
-        let released = store.volume("data").released;
-        assert_eq!(released.contains(&NodeId::new(3)), is_released, "{phase:?}");
+        assert_eq!(store.volume("data").is_released(NodeId::new(3)), is_released, "{phase:?}");
     }
 }
 
@@ -392,10 +384,10 @@ fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
 }
 
 /// Restores a backup in which copy 7 of `data`, on node 2, has generation 2.
-fn restored_with_copy(change: impl FnOnce(&mut Claim)) -> Store {
-    let mut record = restored(Vec::new()).volume("data");
+fn restored_with_copy(service: &str, provisional: Option<TaskId>) -> Store {
+    let mut record = VolumeRecord::default();
+    record.claim(service, &fixture::node(2), provisional);
     record.issue_generation(NodeId::new(2), Stamp { id: 7, generation: 1 });
-    change(&mut record.claims[0]);
     restored(vec![resource(1, volume::RESOURCE_KIND, "data", record.encode().unwrap())])
 }
 
@@ -409,7 +401,7 @@ fn a_moved_claim_records_the_new_copy() {
 #[test]
 fn a_copy_without_a_generation_does_not_release_the_claimed_one() {
     for (generation, is_released) in [(0, false), (3, true)] {
-        let mut store = restored_with_copy(|_| {});
+        let mut store = restored_with_copy("web", None);
         reconnect_with(&mut store, 3, vec![task(11, 3)], Some(copy("data", 8, generation)));
         assert_eq!(store.volume("data").released.contains(&NodeId::new(2)), is_released);
         reconnect_with(&mut store, 2, Vec::new(), Some(copy("data", 7, 1)));
@@ -428,7 +420,7 @@ fn a_merge_does_not_claim_a_remote_volume() {
 
 #[test]
 fn a_task_on_an_older_copy_is_stopped_and_does_not_take_the_claim() {
-    let mut store = restored_with_copy(|_| {});
+    let mut store = restored_with_copy("web", None);
     let stale = Task { addresses: Vec::new(), ..task(11, 3) };
     reconnect_with(&mut store, 3, vec![stale], Some(copy("data", 8, 1)));
     assert!(store.volume("data").is_claimed_on(NodeId::new(2)));
@@ -439,8 +431,9 @@ fn a_task_on_an_older_copy_is_stopped_and_does_not_take_the_claim() {
 fn a_copy_from_the_lost_history_is_not_outranked_by_later_generations() {
     let has_problem = |returning: &[(u128, u64)]| {
         // Since the restore, the store has raised the generation on node 2 from 2 to 9.
-        let mut record = restored_with_copy(|_| {}).volume("data");
-        (record.generation, record.released) = (8, [NodeId::new(3)].into());
+        let mut record = restored_with_copy("web", None).volume("data");
+        record.observe_generation(8);
+        record.release(NodeId::new(3));
         record.issue_generation(NodeId::new(2), Stamp { id: 7, generation: 2 });
         let payload = record.encode().unwrap();
         let mut store = restored(vec![resource(1, volume::RESOURCE_KIND, "data", payload)]);
@@ -459,7 +452,7 @@ fn a_copy_from_the_lost_history_is_not_outranked_by_later_generations() {
 
 #[test]
 fn a_removed_service_keeps_its_claim_on_a_lost_copy() {
-    let mut store = restored_with_copy(|claim| claim.service = "removed".to_owned());
+    let mut store = restored_with_copy("removed", None);
     reconnect(&mut store, 2, Vec::new());
     let record = store.volume("data");
     assert!(record.claims.first().is_some_and(|claim| record.is_missing(claim)));
@@ -467,7 +460,7 @@ fn a_removed_service_keeps_its_claim_on_a_lost_copy() {
 
 #[test]
 fn a_volume_that_its_task_has_yet_to_create_is_not_missing() {
-    let mut store = restored_with_copy(|claim| claim.provisional = Some(TaskId::new(10)));
+    let mut store = restored_with_copy("web", Some(TaskId::new(10)));
     let mut preparing = task(10, 2);
     preparing.status.state = TaskState::Preparing;
     reconnect_with(&mut store, 2, vec![preparing], None);
@@ -489,7 +482,7 @@ fn a_merge_neither_starts_a_prepared_task_nor_revives_a_stopped_one() {
 #[test]
 fn a_waiting_service_is_held_if_an_unclaimed_copy_may_be_newest() {
     for is_move_source in [true, false] {
-        let mut record = restored_with_copy(|_| {}).volume("data");
+        let mut record = restored_with_copy("web", None).volume("data");
         if is_move_source {
             record.issue_generation(NodeId::new(3), Stamp { id: 8, generation: 1 });
         }
@@ -505,7 +498,7 @@ fn a_waiting_service_is_held_if_an_unclaimed_copy_may_be_newest() {
 
 #[test]
 fn a_task_on_an_outranked_copy_does_not_end_the_hold() {
-    let mut store = restored_with_copy(|_| {});
+    let mut store = restored_with_copy("web", None);
     reconnect_with(&mut store, 3, Vec::new(), Some(copy("data", 8, 5)));
     reconnect_with(&mut store, 2, vec![task(11, 2)], Some(copy("data", 7, 2)));
     assert!(hold(&store).is_some());

@@ -17,8 +17,8 @@ use crate::model::node::Node;
 use crate::model::object::Object;
 use crate::model::service::ServiceSpec;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{self, CLAIMS_MAX, Claim, is_bind};
-use crate::model::volume_copy::{ClaimedCopy, LEVEL, MESSAGE_AWAITS_DATA, Stamp};
+use crate::model::volume::{self, Claim, is_bind};
+use crate::model::volume_copy::{LEVEL, MESSAGE_AWAITS_DATA, Stamp};
 
 impl Merge {
     /// Records the generations that the node's copies got at a time that the store has lost. `known`
@@ -31,9 +31,10 @@ impl Merge {
             if generation <= seen.max(issued) || generation < record.lost_generation {
                 continue;
             }
-            record.lost_generation = generation;
+            record.observe_lost_generation(generation);
             // A release applied to the copy as the store knew it.
-            if !record.is_claimed_on(node.id) && record.released.remove(&node.id) {
+            if record.is_released(node.id) {
+                record.reinstate(|id| id == node.id);
                 self.given_up.insert(name.clone());
             }
             self.put_volume(&name, &record);
@@ -49,7 +50,7 @@ impl Merge {
             let Some(claim) = self.superseded_claim(&record, task, node.id, stamp) else {
                 continue;
             };
-            if self.was_taken_over(&name, node.id, claim.node) {
+            if self.was_taken_over(&name, node, claim.node) {
                 continue;
             }
             let is_own = claim.service == task.service_name.as_str();
@@ -75,23 +76,26 @@ impl Merge {
             }
             let reason =
                 format!("{data} is on {host}, but an older copy on {other} was in use too");
-            for writer in writers {
+            for writer in &writers {
                 self.set_hold(task.service, Some(&reason));
                 self.set_hold(writer.service, Some(&reason));
                 self.stop_task(writer.id);
             }
-            for claim in record.claims.iter_mut().filter(|claim| claim.node == old) {
-                (claim.node, claim.node_name, claim.provisional) = (node.id, host.clone(), None);
-            }
-            record.released.remove(&node.id);
-            let replaced = record.copies.remove(&old).filter(|_| !is_bind(&name));
+            let replaced = record.copies.get(&old).copied().filter(|it| it.stamp.id != 0);
+            let was_missing = record.released.contains(&old);
+            record.transfer(old, node.id, &host);
+            record.forget_copies(|id| id == old);
             match replaced.map(|it| it.stamp.generation) {
                 // The generations do not order the two copies, so the user has to choose.
                 Some(generation @ 1..) if stamp.id != 0 && stamp.generation <= generation => {
-                    record.lost_generation = record.lost_generation.max(generation);
+                    record.observe_lost_generation(generation);
+                    record.reinstate(|id| id == old && !was_missing);
                 }
-                Some(_) => drop(record.released.insert(old)),
-                None => {}
+                Some(generation) if stamp.generation > generation && writers.is_empty() => {
+                    record.supersede(old)
+                }
+                Some(_) => {}
+                None => record.reinstate(|id| id == old && !was_missing),
             }
             // A held service is not reconciled, so nothing else would record the copy.
             let is_usable = stamp.id != 0 && !awaits(node, task, &name);
@@ -116,7 +120,7 @@ impl Merge {
                 self.followed_claim(&record, &task, |_| true).filter(|_| !is_claimed)
             {
                 let is_old = is_given_up(&record, claim, stamp)
-                    || self.was_taken_over(&name, node.id, claim.node);
+                    || self.was_taken_over(&name, node, claim.node);
                 if !is_remote && (is_awaited || is_old) {
                     self.stop_task(task.id);
                     self.hold_if_stateful(&task);
@@ -127,28 +131,23 @@ impl Merge {
                 continue;
             }
             if !is_claimed {
-                if record.claims.len() >= CLAIMS_MAX {
-                    continue;
-                }
-                let (service, node_name) = (task.service_name.to_string(), node.display_name());
-                record.claims.push(Claim { service, node: node.id, node_name, provisional: None });
-                record.released.remove(&node.id);
+                record.claim(task.service_name.as_str(), node, None);
             }
             let generation = record.generation.max(stamp.generation);
             let unused_id = task.id.0.0.wrapping_add(index);
-            let copy = if is_bind(&name) {
-                ClaimedCopy::default()
-            } else if is_awaited {
-                // The ID of the awaited copy was lost with the store. Any unused one takes its place.
-                let id = u64::try_from(unused_id % u128::from(u64::MAX)).map_or(1, |it| it + 1);
-                ClaimedCopy { stamp: Stamp { id, generation }, generation, ..<_>::default() }
-            } else {
-                ClaimedCopy { stamp, generation, ..<_>::default() }
-            };
-            let is_identified = is_bind(&name) || is_awaited || stamp.generation > 0;
-            if self.level >= LEVEL && is_identified && !record.copies.contains_key(&node.id) {
-                record.copies.insert(node.id, copy);
-                record.generation = generation;
+            if self.level >= LEVEL
+                && record.is_claimed_on(node.id)
+                && !record.copies.contains_key(&node.id)
+            {
+                if is_bind(&name) && stamp.generation == 0 {
+                    record.require_path(node.id);
+                } else if is_awaited {
+                    // The store has lost the ID of the awaited copy. Any unused one takes its place.
+                    let id = u64::try_from(unused_id % u128::from(u64::MAX)).map_or(1, |it| it + 1);
+                    record.require_copy(node.id, Stamp { id, generation }, generation);
+                } else if stamp.generation > 0 {
+                    record.require_copy(node.id, stamp, generation);
+                }
             }
             let object =
                 volume_object(&self.store, &name, &record, Some(ResourceId::new(unused_id)));
@@ -186,7 +185,7 @@ impl Merge {
             let node = self.store.node(claim.node);
             node.map_or(constraints.is_empty(), |it| satisfies_constraints(it, constraints))
         };
-        let own = record.claims.iter().find(|it| it.service == task.service_name.as_str());
+        let own = record.claim_of(task.service_name.as_str());
         own.or_else(|| record.claims.iter().find(|it| is_allowed(it) && filter(it)))
     }
 
@@ -224,10 +223,10 @@ impl Merge {
             let exists = |claim: &Claim| {
                 Name::new(&claim.service).is_ok_and(|it| self.store.service_named(&it).is_some())
             };
-            record.claims.retain(|claim| !had_data(claim) || is_lost || exists(claim));
-            for claim in record.claims.iter_mut().filter(|it| had_data(it)) {
-                claim.provisional = None;
-                record.released.insert(node.id);
+            record.drop_claims(|claim| had_data(claim) && !is_lost && !exists(claim));
+            record.confirm(had_data);
+            if record.claims.iter().any(had_data) {
+                record.mark_missing(node.id);
             }
             self.put_volume(&name, &record);
         }

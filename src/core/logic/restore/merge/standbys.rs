@@ -9,13 +9,13 @@ use crate::base::id::{NodeId, ResourceId};
 use crate::logic::restore::{hold_reason, resource_object};
 use crate::model::local_data::overlaps;
 use crate::model::name::Name;
-use crate::model::node::Node;
+use crate::model::node::{Node, NodeDescription};
 use crate::model::object::Object;
 use crate::model::standby::{
     Copied, Freshness, LEVEL, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
 };
 use crate::model::volume::{self, NODE_VOLUMES_MAX, NodeVolume, is_bind};
-use crate::model::volume_copy::ClaimedCopy;
+use crate::model::volume_copy::BIND_LEVEL;
 use crate::model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
 
 impl Merge {
@@ -79,14 +79,20 @@ impl Merge {
         })
     }
 
-    /// Records the volumes of a holder that has not returned, as it would have reported them.
+    /// Records the copies of a holder that has not returned, as it would have reported them.
     fn describe_holder(&mut self, copy: &ReportedCopy) {
         let known = self.store.node(copy.holder).filter(|it| self.record.pending.contains(&it.id));
         let Some(known) = known.cloned() else { return };
         let mut holder = Node::clone(&known);
         for (name, stamp) in &copy.data {
-            if stamp.generation > stamp_on(&known, name).generation && name.len() < 256 {
-                let volumes = holder.description.volumes.get_or_insert_default();
+            let is_valid = if is_bind(name) {
+                self.level >= BIND_LEVEL && name.len() <= 4_096
+            } else {
+                name.len() < 256
+            };
+            if is_valid && stamp.generation > stamp_on(&known, name).generation {
+                let NodeDescription { binds, volumes, .. } = &mut holder.description;
+                let volumes = if is_bind(name) { binds } else { volumes.get_or_insert_default() };
                 volumes.retain(|it| it.name != *name);
                 let volume =
                     NodeVolume { name: name.clone(), local: true, stamp: *stamp, ..<_>::default() };
@@ -103,15 +109,16 @@ impl Merge {
     /// Repeats the switch of the claims that the store has lost.
     fn follow_holder(&mut self, copy: &ReportedCopy, holder: NodeId) {
         let node = self.store.node(holder).cloned();
+        let host = node.as_ref().map_or_else(|| holder.to_string(), |it| it.display_name());
         for (name, mut record) in Vec::from_iter(self.store.volumes()) {
-            let copied =
-                copy.data.iter().find(|(it, _)| it.len() <= name.len() && overlaps(it, &name));
-            let (Some((_, stamp)), Some(old)) = (copied, record.claims.first().map(|it| it.node))
-            else {
+            let is_copied =
+                copy.data.keys().any(|it| it.len() <= name.len() && overlaps(it, &name));
+            let Some(old) = record.claims.first().filter(|_| is_copied).map(|it| it.node) else {
                 continue;
             };
-            let stamp = node.as_ref().map_or(*stamp, |it| stamp_on(it, &name));
-            let is_newer = if is_bind(&name) {
+            let copied = copy.data.get(&name).copied().unwrap_or_default();
+            let stamp = node.as_ref().map_or(copied, |it| stamp_on(it, &name));
+            let is_newer = if is_bind(&name) && stamp.generation == 0 {
                 // A claim that has changed since follows a running task or the user's choice.
                 let resource = self.store.resource_named(volume::RESOURCE_KIND, &name);
                 resource.is_some_and(|it| it.meta.version < self.record.index)
@@ -121,33 +128,33 @@ impl Merge {
             if !is_newer || record.is_claimed_on(holder) {
                 continue;
             }
-            for claim in record.claims.iter_mut().filter(|it| it.node == old) {
-                (claim.node, claim.provisional) = (holder, None);
-                claim.node_name =
-                    node.as_ref().map_or_else(|| holder.to_string(), |it| it.display_name());
+            for claim in record.claims.iter().filter(|it| it.node == old) {
                 let service =
                     Name::new(&claim.service).ok().and_then(|it| self.store.service_named(&it));
                 if let Some(id) = service.filter(|it| hold_reason(it).is_none()).map(|it| it.id) {
                     self.set_hold(id, Some(STOPPED));
                 }
             }
-            record.released.insert(old);
-            record.released.remove(&holder);
-            record.copies.remove(&old);
-            let generation = stamp.generation;
-            record.copies.insert(holder, ClaimedCopy { stamp, generation, ..<_>::default() });
-            record.generation = record.generation.max(generation);
+            record.transfer(old, holder, &host);
+            record.release(old);
+            record.require_copy(holder, stamp, stamp.generation);
+            if stamp.generation > 0 {
+                record.supersede(old);
+            }
             self.put_volume(&name, &record);
         }
     }
 
-    /// Whether a promotion since the restore has given a node's bind source to `holder`.
-    pub(super) fn was_taken_over(&self, name: &str, node: NodeId, holder: NodeId) -> bool {
+    /// Whether a promotion since the restore has given `holder` a bind source that has no
+    /// generation on `node`.
+    pub(super) fn was_taken_over(&self, name: &str, node: &Node, holder: NodeId) -> bool {
         let epoch = self.store.cluster().map(|it| it.epoch);
         let has_swapped = |it: &Standby| {
-            (it.node, it.copied.holder) == (node, holder) && Some(it.id >> EPOCH_SHIFT) == epoch
+            (it.node, it.copied.holder) == (node.id, holder) && Some(it.id >> EPOCH_SHIFT) == epoch
         };
-        is_bind(name) && self.store.standbys().iter().any(|it| it.covers(name) && has_swapped(it))
+        is_bind(name)
+            && stamp_on(node, name).generation == 0
+            && self.store.standbys().iter().any(|it| it.covers(name) && has_swapped(it))
     }
 
     /// Its node deletes no files of a later standby, and none that a promotion has taken.
