@@ -34,13 +34,17 @@ const HEADER_BYTES: u64 = 3 * BLOCK as u64;
 pub(crate) struct Backup(Checksummed<Chain<Cursor<Vec<u8>>, Packer>>);
 
 impl Backup {
-    pub(crate) fn new(root: File) -> Result<Self> {
-        Ok(Self(Checksummed::new(Cursor::new(header::backup_mark()).chain(Packer::exact(root)?))))
+    /// `name` is `.` for a directory, or else the name of the single file.
+    pub(crate) fn new(root: File, name: &[u8]) -> Result<Self> {
+        Ok(Self(Checksummed::new(
+            Cursor::new(header::backup_mark()).chain(Packer::exact(root, name)?),
+        )))
     }
 
     /// Estimates the size of the backup of `directory`. Skips what it cannot read.
     pub(crate) fn estimate(directory: &Path) -> u64 {
-        estimate(directory, DEPTH_MAX)
+        let file = directory.metadata().ok().filter(|it| it.is_file());
+        estimate(directory, DEPTH_MAX) + file.map_or(0, |it| it.len())
     }
 
     /// The end marker and the checksum.
@@ -93,7 +97,7 @@ pub(crate) fn restore(source: &mut dyn Read, root: File) -> Result<Extracted> {
     if is_empty {
         return Err(ArchiveError::invalid(b"", "it is empty"));
     }
-    Ok(extracted)
+    Ok(Extracted { is_backup: matches!(origin, Origin::Backup), ..extracted })
 }
 
 /// Reads the rest of the stream, which may contain only zeros and the right checksum.

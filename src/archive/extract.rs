@@ -85,6 +85,8 @@ pub(crate) struct Extracted {
     pub entries: u64,
     /// Whether an entry described the root directory.
     pub has_root: bool,
+    /// Whether the archive is an export.
+    pub is_backup: bool,
 }
 
 /// Extracts an exact copy into the root of `tree`, up to the end marker.

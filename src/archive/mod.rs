@@ -27,7 +27,7 @@ pub(crate) use acl::is_acl;
 pub(crate) use backup::{Backup, copy_backup, restore};
 pub(crate) use decompress::decompress;
 pub use error::ArchiveError;
-pub(crate) use extract::{ExtractOptions, Owner, Rename, extract};
+pub(crate) use extract::{ExtractOptions, Extracted, Owner, Rename, extract};
 pub(crate) use pack::Packer;
 pub(crate) use reader::{Entry, Kind, TarStream};
 pub(crate) use tree::{Symlinks, Tree, descriptor_path, open_child_on_same_mount};

@@ -65,9 +65,9 @@ impl Packer {
         Self::start(file, name, false)
     }
 
-    /// Archives an exact copy of a directory as `./`, without the end marker.
-    pub(super) fn exact(directory: File) -> Result<Self> {
-        Self::start(directory, b".", true)
+    /// Archives an exact copy of `file` under `name`, without the end marker.
+    pub(super) fn exact(file: File, name: &[u8]) -> Result<Self> {
+        Self::start(file, name, true)
     }
 
     fn start(file: File, name: &[u8], is_exact: bool) -> Result<Self> {

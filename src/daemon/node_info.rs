@@ -131,7 +131,19 @@ pub(super) fn cached_description(base: &NodeDescription, runtime: &Runtime) -> N
     let volumes = bounded_volumes(runtime.volumes().index().named());
     let (devices, removed_copies) =
         (devices(Path::new("/dev")), runtime.volumes().removed_copies());
-    NodeDescription { routes, devices, volumes, removed_copies, ..base.clone() }
+    // Bind sources get the room that the volumes leave. One that is left out only has to exist.
+    let mut bytes: usize = volumes.iter().flatten().map(encoded_bytes).sum();
+    let mut binds = runtime.volumes().index().binds();
+    binds.truncate(NODE_VOLUMES_MAX);
+    binds.retain(|it| {
+        bytes += encoded_bytes(it) + size_of_val(&it.inode);
+        bytes <= VOLUMES_BYTES_MAX
+    });
+    NodeDescription { routes, devices, volumes, binds, removed_copies, ..base.clone() }
+}
+
+const fn encoded_bytes(volume: &NodeVolume) -> usize {
+    volume.name.len() + volume.image_path.len() + VOLUME_HEAD_BYTES
 }
 
 /// The first [`NODE_VOLUMES_MAX`] volumes. Returns `None` if their names are too long, because a
@@ -140,8 +152,7 @@ fn bounded_volumes(mut volumes: Vec<NodeVolume>) -> Option<Vec<NodeVolume>> {
     static WARNED: Once = Once::new();
     let count = volumes.len();
     volumes.truncate(NODE_VOLUMES_MAX);
-    let bytes: usize =
-        volumes.iter().map(|it| it.name.len() + it.image_path.len() + VOLUME_HEAD_BYTES).sum();
+    let bytes: usize = volumes.iter().map(encoded_bytes).sum();
     let fits = bytes <= VOLUMES_BYTES_MAX;
     if !fits || count > NODE_VOLUMES_MAX {
         WARNED.call_once(|| {

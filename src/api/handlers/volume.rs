@@ -68,7 +68,11 @@ pub(super) fn data_status(
     if name.is_empty() {
         return Err(ApiError::invalid("the parameter name needs a volume or an absolute path"));
     }
-    Ok(Reply::json(&engine.volume_data()?.status(name, request.query.flag("size"))?))
+    Ok(Reply::json(&engine.volume_data()?.status(
+        name,
+        request.query.flag("size"),
+        request.query.flag("version"),
+    )?))
 }
 
 /// `POST /volumes/create`. Returns the existing volume if the name is taken.

@@ -1,4 +1,4 @@
-//! `/skep/volumes/{name}/archive`: exports and imports a volume of this node.
+//! `/skep/volumes/{name}/archive`: exports and imports a volume or bind source of this node.
 //!
 //! The response to an export is a multiplexed stream, because an error can follow the status. The
 //! archive is on standard output, in whole blocks, and notices for the user are on standard error.
@@ -15,7 +15,7 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::archive::{ArchiveError, Backup};
 use crate::daemon::engine::Engine;
-use crate::daemon::engine::volumes::Export;
+use crate::daemon::engine::volumes::{Export, ImportMode};
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
 use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
 
@@ -77,7 +77,10 @@ fn write_export<'a>(
         let notice = format!("Paused task {task} until the export ends");
         write_frame(out, StdStream::Stderr, notice.as_bytes()).map_err(io_error)?;
     }
-    let mut backup = Backup::new(export.directory().map_err(io_error)?)?;
+    let root = export.directory().map_err(io_error)?;
+    let is_file = root.metadata().map_err(io_error)?.is_file();
+    let entry = name.rsplit('/').next().filter(|_| is_file).unwrap_or(".");
+    let mut backup = Backup::new(root, entry.as_bytes())?;
     let (mut chunk, mut renewed) = (Vec::new(), Instant::now());
     loop {
         chunk.clear();
@@ -102,18 +105,21 @@ fn write_frame(out: &mut StreamWriter, stream: StdStream, payload: &[u8]) -> io:
 }
 
 /// `PUT`: replaces the content of a volume that is not empty only if `replace` is set. Responds
-/// with 201 if it created the volume.
+/// with 201 if it created the volume. `update` selects [`ImportMode::Update`].
 pub(super) fn import(
     engine: &dyn Engine,
     name: &str,
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let may_replace = request.query.flag("replace");
-    let is_new =
-        engine.volume_data()?.import(name, request.body(), may_replace)?.map_err(|error| {
-            let ApiError { status, message } = error.into();
-            ApiError::new(status, format!("nothing was imported into volume {name}: {message}"))
-        })?;
+    let mode = match ["update", "replace"].map(|it| request.query.flag(it)) {
+        [true, _] => ImportMode::Update,
+        [_, true] => ImportMode::Replace,
+        _ => ImportMode::Create,
+    };
+    let is_new = engine.volume_data()?.import(name, request.body(), mode)?.map_err(|error| {
+        let ApiError { status, message } = error.into();
+        ApiError::new(status, format!("nothing was imported into volume {name}: {message}"))
+    })?;
     engine.events().publish(is_new.then(|| volume::event("create", name)));
     Ok(Reply::empty(if is_new { 201 } else { 204 }))
 }

@@ -119,8 +119,9 @@ impl Mismatch {
     pub fn explain(self, name: &str, node: &str) -> String {
         match self {
             Self::Missing if super::volume::is_bind(name) => format!(
-                "bind source {name:?} is no longer on {node}: bring it back, create it to start \
-                 empty, or run 'skep volume release {name}'"
+                "bind source {name:?} is no longer on {node}: bring it back, import a backup \
+                 with 'skep volume import {name}', create it to start empty, \
+                 or run 'skep volume release {name}'"
             ),
             Self::Missing => format!(
                 "volume {name:?} is no longer on {node}: import a backup with 'skep volume import \
@@ -131,8 +132,9 @@ impl Mismatch {
                 "{name:?} has a standby that may have taken over, so {node} waits for a leader"
             ),
             Self::Outdated => format!(
-                "volume {name:?} on {node} is not the copy that was last in use, and may be older: \
-                 to use it anyway, run 'skep volume release --to {node} {name}'"
+                "{} on {node} is not the copy that was last in use, and may be older: \
+                 to use it anyway, run 'skep volume release --to {node} {name}'",
+                super::volume::describe(name)
             ),
         }
     }

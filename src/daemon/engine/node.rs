@@ -95,6 +95,7 @@ impl LocalNode for Handle {
             network.into_iter().chain(floating_ip).map(|text| Warning::new(KIND_NETWORK, text));
         let config = self.shared.host.config_warnings.iter().cloned();
         let other = refusal.into_iter().chain(self.runtime().apparmor_warning()).chain(config);
+        let other = other.chain(self.runtime().set_superseded_aside());
         let other = other.map(|text| Warning::new(KIND_OTHER, text));
         let disk = disk.map(|text| Warning::new(KIND_DISK, text));
         let memory = (!self.host_info().can_limit("memory"))

@@ -18,6 +18,7 @@ use crate::daemon::handle::{Handle, SwarmState, wait_for_reply};
 use crate::daemon::moves;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::pause::Pause;
+pub(crate) use crate::host::runtime::volume::archive::ImportMode;
 use crate::host::runtime::volume::archive::{ImportError, VolumeContent};
 use crate::model::engine::Labels;
 use crate::model::engine::volume::DataStatus;
@@ -111,8 +112,13 @@ pub struct VolumeData<'a>(&'a Runtime);
 
 impl<'a> VolumeData<'a> {
     /// Describes a volume, or a bind source if `name` is an absolute path.
-    pub(crate) fn status(self, name: &str, measure: bool) -> Result<DataStatus, HostError> {
-        Ok(self.0.data_status(name, measure)?)
+    pub(crate) fn status(
+        self,
+        name: &str,
+        measure: bool,
+        with_version: bool,
+    ) -> Result<DataStatus, HostError> {
+        Ok(self.0.data_status(name, measure, with_version)?)
     }
 
     pub(crate) fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
@@ -136,9 +142,9 @@ impl<'a> VolumeData<'a> {
         self,
         name: &str,
         archive: &mut dyn Read,
-        may_replace: bool,
+        mode: ImportMode,
     ) -> Result<Result<bool, ArchiveError>, HostError> {
-        match self.0.import_volume(name, archive, may_replace) {
+        match self.0.import_volume(name, archive, mode) {
             Ok(is_new) => Ok(Ok(is_new)),
             Err(ImportError::Archive(error)) => Ok(Err(error)),
             Err(ImportError::Conflict(message)) => Err(conflict(message)),

@@ -170,7 +170,11 @@ impl ActionPool {
     pub(crate) fn set_claims(&self, claims: crate::model::volume_copy::Claims) {
         let runtime = Arc::clone(&self.steps.runtime);
         if runtime.volumes().set_claims(claims) {
-            smol::unblock(move || runtime.volumes().persist_claims()).detach();
+            smol::unblock(move || {
+                runtime.volumes().persist_claims();
+                runtime.set_superseded_aside();
+            })
+            .detach();
         }
     }
 

@@ -83,7 +83,7 @@ fn find_missing(path: &Path, listed: &[PathBuf], mounted: &[PathBuf]) -> Option<
 
 /// Follows the symbolic links in an absolute path. Unlike `canonicalize`, it accepts components
 /// that do not exist, such as those on an unmounted file system.
-fn resolve(path: &Path) -> PathBuf {
+pub(crate) fn resolve(path: &Path) -> PathBuf {
     let (mut resolved, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0);
     loop {
         let mut components = rest.components();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::error::{IoContext, RuntimeError};
 use super::mounts::require_mounted;
-use super::{Runtime, fs_timeout};
+use super::{Runtime, data_version, fs_timeout};
 use crate::base::time::Wall;
 use crate::host::os::mount_table;
 use crate::model::engine::volume::{
@@ -44,23 +44,30 @@ impl Runtime {
         &self,
         name: &str,
         measure: bool,
+        with_version: bool,
     ) -> Result<DataStatus, RuntimeError> {
+        let standby_space = if measure { self.volumes.standby_space()? } else { 0 };
+        let missing = DataStatus { standby_space, ..<_>::default() };
         let path = match self.volumes.get(name) {
             _ if is_bind(name) => PathBuf::from(name),
-            None => return Ok(DataStatus::default()),
+            None => return Ok(missing),
             Some(volume) if volume.options.is_empty() => volume.mountpoint,
             // Its device is mounted only while a task uses it.
             Some(_) => {
                 let kind = KIND_DIRECTORY.to_owned();
-                return Ok(DataStatus { exists: true, has_content: true, kind, ..<_>::default() });
+                return Ok(DataStatus { exists: true, has_content: true, kind, ..missing });
             }
         };
         let description = format!("the file system of {name}");
-        fs_timeout::run(&path.clone(), &description, move || inspect(&path, measure))
+        fs_timeout::run(&path.clone(), &description, move || {
+            let status = inspect(&path, measure)?;
+            let version = with_version.then(|| data_version::read(&path)).flatten();
+            Ok(DataStatus { version, standby_space, ..status })
+        })
     }
 }
 
-fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeError> {
+pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeError> {
     require_mounted(path)?;
     let metadata = match fs::metadata(path) {
         Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => None,
@@ -86,7 +93,7 @@ fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeError> {
         kind: kind.to_owned(),
         is_network,
         size,
-        version: None,
+        ..<_>::default()
     })
 }
 

@@ -33,6 +33,15 @@ pub(super) fn run<T: Send + 'static>(
     })
 }
 
+/// Like [`run`], for a host path that the user has named.
+pub(super) fn access<T: Send + 'static>(
+    name: &str,
+    call: impl FnOnce(&Path) -> Result<T, RuntimeError> + Send + 'static,
+) -> Result<T, RuntimeError> {
+    let path = PathBuf::from(name);
+    run(Path::new(name), &format!("the file system of {name}"), move || call(&path))
+}
+
 /// Blocks until the file system of `path` responds. Unlike stat, it is never answered from a cache.
 pub(super) fn probe(path: &Path) -> nix::Result<()> {
     match nix::sys::statvfs::statvfs(path) {

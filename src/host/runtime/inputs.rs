@@ -45,6 +45,8 @@ pub enum Netns {
 #[derive(Clone, Debug, Default)]
 pub struct ContainerInputs {
     pub container: ContainerSpec,
+    /// The bind sources that its service claims.
+    pub claimed_binds: Vec<String>,
     /// Its secrets and configs.
     pub files: Vec<TaskFile>,
     pub resources: Resources,

@@ -35,6 +35,7 @@ pub mod cgroup;
 pub(crate) mod container_fs;
 mod copyup;
 mod data_status;
+mod data_version;
 pub mod devices;
 mod discovery;
 mod disk_usage;

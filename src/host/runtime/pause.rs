@@ -64,11 +64,15 @@ struct Frozen {
     holders: BTreeSet<u64>,
 }
 
-/// Whether a task that mounts a directory above a bind source counts as its writer.
+/// The mounts through which a task counts as a writer of a bind source.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Parents {
-    Included,
-    Ignored,
+pub(super) enum Mounts {
+    /// Writable mounts of the path, or of a path inside it.
+    Writable,
+    /// Also writable mounts of a directory above it.
+    WithParents,
+    /// Also read-only mounts, but not those of a directory above it.
+    WithReadOnly,
 }
 
 /// Keeps the writers of a volume paused until it is dropped.
@@ -187,7 +191,7 @@ impl Runtime {
     /// Records the task's start in the active pauses of its volumes.
     pub(super) fn record_start(&self, task: TaskId) {
         for target in self.pauses.0.lock().pauses.values_mut() {
-            if self.is_writer(task, &target.data, Parents::Included).unwrap_or(true) {
+            if self.is_writer(task, &target.data, Mounts::WithParents).unwrap_or(true) {
                 target.started.insert(task);
             }
         }
@@ -211,17 +215,17 @@ impl Runtime {
 
     /// The tasks that have a container, and mount the volume writably.
     pub(crate) fn running_writers(&self, data: &[String]) -> Result<Vec<TaskId>, RuntimeError> {
-        self.find_writers(data, Parents::Included)
+        self.find_writers(data, Mounts::WithParents)
     }
 
     pub(super) fn find_writers(
         &self,
         data: &[String],
-        parents: Parents,
+        counted: Mounts,
     ) -> Result<Vec<TaskId>, RuntimeError> {
         let mut writers = Vec::new();
         for task in self.tasks()? {
-            if Orphan::find(&self.config, task).is_some() && self.is_writer(task, data, parents)? {
+            if Orphan::find(&self.config, task).is_some() && self.is_writer(task, data, counted)? {
                 writers.push(task);
             }
         }
@@ -232,13 +236,13 @@ impl Runtime {
         &self,
         task: TaskId,
         data: &[String],
-        parents: Parents,
+        counted: Mounts,
     ) -> Result<bool, RuntimeError> {
-        data.iter().try_fold(false, |found, name| Ok(found || self.writes_to(task, name, parents)?))
+        data.iter().try_fold(false, |found, name| Ok(found || self.writes_to(task, name, counted)?))
     }
 
     /// A user of a volume counts as a writer unless its bundle shows only read-only mounts of it.
-    fn writes_to(&self, task: TaskId, name: &str, parents: Parents) -> Result<bool, RuntimeError> {
+    fn writes_to(&self, task: TaskId, name: &str, counted: Mounts) -> Result<bool, RuntimeError> {
         let paths = self.paths(task);
         if !is_bind(name) && !volume::read_list(&paths.volumes())?.iter().any(|used| used == name) {
             return Ok(false);
@@ -256,11 +260,18 @@ impl Runtime {
         if is_bind(name) {
             // Resolving the sources of other tasks could hang on a network file system.
             let paths = [data.canonicalize().unwrap_or_else(|_| data.clone()), data];
-            let mut sources =
-                mounts.filter(|it| !is_read_only(it)).filter_map(|it| it["source"].as_str());
+            let mounts = mounts.filter(|it| counted == Mounts::WithReadOnly || !is_read_only(it));
+            // A volume with `o=bind` reaches the path through its own mount point.
+            let volumes = volume::read_list(&self.paths(task).volumes()).unwrap_or_default();
+            let devices = Vec::from_iter(
+                volumes.iter().filter_map(|it| self.volumes.get(it)?.options.remove("device")),
+            );
+            let mut sources = mounts
+                .filter_map(|it| it["source"].as_str())
+                .chain(devices.iter().map(String::as_str));
             return Ok(sources.any(|source| {
                 paths.iter().any(|it| {
-                    (parents == Parents::Included && it.starts_with(source))
+                    (counted == Mounts::WithParents && it.starts_with(source))
                         || Path::new(source).starts_with(it)
                 })
             }));

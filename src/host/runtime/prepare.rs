@@ -54,7 +54,7 @@ impl Runtime {
         signals::parse(inputs.stop_signal())?;
         let volumes = volume_names(inputs, task);
         self.volumes.check_claims(&volumes)?;
-        self.volumes.check_claimed_binds(&inputs.container.mounts)?;
+        self.volumes.check_binds(task, &inputs.container.mounts, &inputs.claimed_binds)?;
         create_dir(&paths.exec, 0o700)?;
         create_dir(&paths.data.join("log"), 0o700)?;
         for stale in [paths.exit_record(), paths.lost_marker(), paths.shutdown_marker()] {
@@ -66,6 +66,7 @@ impl Runtime {
         let api = self.api_mounts(&paths);
         let (mut mounts, copy_ups) =
             mounts::user_mounts(inputs, task, &self.volumes, &api, self.has_recursive_read_only)?;
+        self.volumes.stamp_binds(&inputs.claimed_binds);
         super::stale_binds::record(&paths, &inputs.container.mounts)?;
         mounts.extend(super::files::write(&paths.files(), &inputs.files)?);
         hit(Point::ContainerVolumes);

@@ -50,6 +50,7 @@ impl Runtime {
         hit(Point::ContainerExecRemoved);
         // If the list is unreadable, the volumes stay mounted until their next use or removal.
         self.volumes.release(&volume::read_list(&paths.volumes()).unwrap_or_default());
+        self.set_superseded_aside();
         Ok(())
     }
 

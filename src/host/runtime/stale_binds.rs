@@ -7,7 +7,6 @@
 //! The check does not cover the device of a volume with `o=bind`.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::{Runtime, SHIM_TIMEOUT, TaskPaths, fs_timeout};
@@ -30,10 +29,9 @@ pub(super) fn record(paths: &TaskPaths, mounts: &[Mount]) -> Result<(), RuntimeE
 
 /// `DEVICE:INODE PATH` and a null byte. The numbers are 0 if the path does not exist.
 fn entry(source: &str) -> Result<String, RuntimeError> {
-    let path = PathBuf::from(source);
-    let identify = move || Ok(path.metadata().map_or((0, 0), |it| (it.dev(), it.ino())));
-    let (device, inode) =
-        fs_timeout::run(Path::new(source), &format!("the file system of {source}"), identify)?;
+    let (device, inode) = fs_timeout::access(source, |path| {
+        Ok(path.metadata().map_or((0, 0), |it| (it.dev(), it.ino())))
+    })?;
     Ok(format!("{device}:{inode} {source}\0"))
 }
 

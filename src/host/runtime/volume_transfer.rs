@@ -4,12 +4,19 @@ use std::os::unix::net::UnixStream;
 
 use super::error::RuntimeError;
 use super::orphan::Orphan;
+use super::pause::Mounts;
 use super::volume::{Tasks, is_user};
 use super::{Runtime, has_shim};
 use crate::base::id::{ClusterId, TaskId};
 use crate::host::transfer::Request;
+use crate::model::volume::is_bind;
 
 impl Runtime {
+    /// Renames the superseded copies of bind sources. Returns a warning for each one that stays.
+    pub(crate) fn set_superseded_aside(&self) -> Vec<String> {
+        self.volumes.set_superseded_aside(self)
+    }
+
     /// Serves one request of a manager that moves a volume. Returns the request if it succeeded.
     pub(crate) fn serve_volume_transfer(
         &self,
@@ -27,7 +34,14 @@ impl Tasks for Runtime {
         Ok(self.tasks()?.into_iter().collect())
     }
 
+    fn mounting(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
+        Ok(self.find_writers(&[path.to_owned()], Mounts::WithReadOnly)?.pop())
+    }
+
     fn running_with(&self, volume: &str) -> Result<Option<TaskId>, RuntimeError> {
+        if is_bind(volume) {
+            return Ok(self.find_writers(&[volume.to_owned()], Mounts::Writable)?.pop());
+        }
         for (task, _) in self.volume_users()?.into_iter().filter(|user| is_user(user, volume)) {
             let paths = self.paths(task);
             let is_supervised = !paths.exit_record().exists() && has_shim(&paths)?;

@@ -23,6 +23,10 @@ pub(crate) struct Usage {
 
 impl Usage {
     pub(crate) fn measure(root: &File) -> Result<Self, PassError> {
+        if let Some(stat) = root.metadata().ok().filter(|it| it.is_file()) {
+            let disk_bytes = stat.blocks().saturating_mul(512);
+            return Ok(Self { content_bytes: stat.len().min(disk_bytes), disk_bytes });
+        }
         let (mut walk, mut usage) = (Walk::default(), Self::default());
         let root = root.try_clone().map_err(|error| PassError::file("open", "/", &error))?;
         walk.enter(Vec::new(), root)?;

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Cursor, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 
+use super::standby::normalize;
 use crate::archive::{ArchiveError, copy_backup};
 use crate::base::units::human_size;
 use crate::cli::args::volume::{Export, Import};
@@ -16,11 +17,13 @@ use crate::cli::output::atomic_file::AtomicFile;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::model::engine::stream::{FRAME_HEADER, StdStream};
 use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
+use crate::model::volume::describe;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
-    let (name, path) = (&args.volume, args.output.as_deref().filter(|path| *path != "-"));
+    let (name, path) =
+        (&normalize(&args.volume), args.output.as_deref().filter(|path| *path != "-"));
     if path.is_none() && ctx.is_terminal {
         return Err(plain("refusing to write an archive to a terminal: use -o FILE or a pipe"));
     }
@@ -53,13 +56,25 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
     let output = file.as_ref().map_or(&stdout, AtomicFile::file);
     let copied = copy(&mut stream, output);
     stream.bar.clear();
-    copied.map_err(|reason| plain(format!("the export of volume {name:?} failed: {reason}")))?;
+    copied.map_err(|reason| plain(format!("the export of {} failed: {reason}", describe(name))))?;
     file.map(AtomicFile::commit).transpose()?;
     if args.quiet || !io::stderr().is_terminal() {
         return Ok(());
     }
     let size = human_size(stream.received);
     error_line(&format!("Exported {size} from volume {name} on {}", target.hostname))
+}
+
+/// Copies a small file or directory from the CLI's own node to the same path on another node. Tasks
+/// that mount it there see the new version after a restart.
+pub(super) fn copy_path(ctx: &mut Context, path: &str, to_node_id: &str) -> Result<(), CliError> {
+    let route = format!("/skep/volumes/{}/archive", encode(path));
+    let body = ctx.client.stream("GET", &format!("{route}?noPause=true"), Payload::None)?.body;
+    let bar = ProgressBar::new("Copying", None).quiet(true);
+    let mut reader =
+        ExportStream { body, frame: Cursor::default(), received: 0, estimate: None, bar };
+    let payload = Payload::Tar { reader: &mut reader, source_name: path };
+    ctx.client.on_node(to_node_id).stream("PUT", &format!("{route}?update=true"), payload).map(drop)
 }
 
 fn copy(stream: &mut dyn Read, output: &File) -> Result<(), String> {
@@ -130,7 +145,8 @@ impl<R: Read> Read for ExportStream<R> {
 }
 
 pub(super) fn import(args: &Import, ctx: &mut Context) -> Result<(), CliError> {
-    let (name, path) = (&args.volume, args.input.as_deref().filter(|path| *path != "-"));
+    let (name, path) =
+        (&normalize(&args.volume), args.input.as_deref().filter(|path| *path != "-"));
     let source_name = path.unwrap_or("standard input");
     let file = match path {
         Some(path) => File::open(path),

@@ -1,5 +1,6 @@
 //! Chooses the node on which a volume is exported or imported.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::cli::client::{Client, encode};
@@ -52,6 +53,11 @@ pub(super) fn choose(
     let listed: ClusterVolumeList = client.get("/skep/volumes")?;
     let mut copies = listed.volumes;
     copies.retain(|copy| copy.name == volume);
+    // A path is on the node of the innermost claim around it.
+    let mut binds = listed.binds;
+    binds.retain(|it| it.claimed && Path::new(volume).starts_with(&it.name));
+    let innermost = binds.iter().map(|it| it.name.len()).max();
+    copies.extend(binds.into_iter().filter(|it| Some(it.name.len()) == innermost));
     if copies.iter().any(|copy| copy.claimed) {
         copies.retain(|copy| copy.claimed);
     }

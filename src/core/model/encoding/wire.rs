@@ -62,6 +62,8 @@ impl Kind {
     pub const NODE_CLAIMS: Self = Self(111);
     /// The restore points of a standby copy.
     pub const STANDBY_STATE: Self = Self(112);
+    /// The stamps of a node's bind sources.
+    pub const BIND_STAMPS: Self = Self(113);
     /// The latest move of one volume from or to this node.
     pub const VOLUME_TRANSFER: Self = Self(97);
     /// Names of the volumes that a task uses.

@@ -77,7 +77,12 @@ engine! {
             /// It is on a network file system, or would be created on one.
             is_network: bool,
         }
-        omit { size: Option<DataSize>, version: Option<DataVersion> }
+        omit {
+            size: Option<DataSize>,
+            version: Option<DataVersion>,
+            /// The bytes that the node can spare for standby copies. Sent for `size=true`.
+            standby_space: u64,
+        }
     }
 
     /// Identifies the content of a small file or directory. A node sends it for `version=true`.

@@ -33,6 +33,7 @@ use crate::host::secrets::sealed_copies::SealedCopies;
 use crate::logic::manager::io::Fence;
 use crate::logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
 use crate::model::image::reference::Reference;
+use crate::model::local_data::DataLabels;
 use crate::model::node::NodeDescription;
 use crate::model::protocol::delivery::{Content, clean_path};
 use crate::model::security::registry_auth::RegistryAuth;
@@ -314,6 +315,7 @@ impl ActionRunner {
         let etc_hosts = hosts(prepare, &container.hostname, self.net.names().gateway);
         Ok(ContainerInputs {
             container,
+            claimed_binds: DataLabels::read(&prepare.task.service_labels).binds,
             files: prepare.files.clone(),
             resources: prepare.task.spec.resources.clone(),
             log: prepare.task.spec.log.clone(),
@@ -340,6 +342,13 @@ impl ActionRunner {
         self.ensure_open()?;
         if let Ok(Some(record)) = TaskRecord::read(&self.data, task) {
             self.refuse_second_writer(&record)?;
+            // A bind source may have been lost, or fenced by a move, since the preparation.
+            let claimed = DataLabels::read(&record.task.service_labels).binds;
+            let mounts = &record.task.spec.container.mounts;
+            self.runtime
+                .volumes()
+                .check_binds(task, mounts, &claimed)
+                .map_err(StepError::starting)?;
             self.connect_at_start(&record)?;
         }
         let deadline = deadline.map(|deadline| self.clock.instant(deadline));

@@ -24,6 +24,7 @@ use crate::model::engine::container::{ContainerInspect, ContainerSummary};
 use crate::model::engine::event::EventMessage;
 use crate::model::engine::standby::{RestorePoint, Standby};
 use crate::model::engine::task::PullStatus;
+use crate::model::engine::volume::DataStatus;
 
 /// Size limits of a node's pulls, of its containers, and of an event or an error. A larger response
 /// is an error.
@@ -48,6 +49,21 @@ impl RpcClient {
         timeout: Duration,
     ) -> io::Result<BTreeMap<String, PullStatus>> {
         let body = self.fetch(node, Request::get("/skep/pulls"), PULLS_BYTES_MAX, timeout).await?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// What the node has in a volume or at a host path.
+    pub(crate) async fn data_status(
+        &self,
+        node: NodeId,
+        name: &str,
+        measure: bool,
+        with_version: bool,
+        timeout: Duration,
+    ) -> io::Result<DataStatus> {
+        let target =
+            format!("/skep/data?name={}&size={measure}&version={with_version}", encode(name));
+        let body = self.fetch(node, Request::get(&*target), LINE_BYTES_MAX, timeout).await?;
         Ok(serde_json::from_slice(&body)?)
     }
 

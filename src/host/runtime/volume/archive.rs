@@ -18,18 +18,29 @@ use super::{
     DATA_DIR, VolumeMetadata, Volumes, check_name, fill, has_options, is_empty, is_user,
     remove_tree, to_wall,
 };
-use crate::archive::{self, ArchiveError};
+use crate::archive::{self, ArchiveError, Extracted};
 use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
 use crate::host::runtime::{Runtime, copyup};
 use crate::model::service::Labels;
+use crate::model::volume::is_bind;
 
-/// The open data directory of a volume.
+/// The open data directory of a volume, or an open bind source, which may be a file.
 #[derive(Debug)]
 pub(crate) struct VolumeContent {
     pub directory: File,
     pub path: PathBuf,
+}
+
+/// What an import does with existing content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ImportMode {
+    /// Refuses it.
+    Create,
+    Replace,
+    /// Replaces a small bind source even while tasks mount it. It stays the same copy.
+    Update,
 }
 
 /// Why an import failed.
@@ -63,6 +74,9 @@ impl Volumes {
     /// # Errors
     /// If the volume does not exist or has driver options.
     pub(crate) fn open_content(&self, name: &str) -> Result<VolumeContent, RuntimeError> {
+        if is_bind(name) {
+            return self.open_bind(name);
+        }
         if self.get(name).is_none() {
             return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
         }
@@ -70,6 +84,23 @@ impl Volumes {
         fill::resume(&self.root.join(name))?;
         let path = self.data_dir(name);
         Ok(VolumeContent { directory: File::open(&path).context("open", &path)?, path })
+    }
+
+    fn open_bind(&self, name: &str) -> Result<VolumeContent, RuntimeError> {
+        let state = match self.locate_data(name)? {
+            (_, None) => "does not exist",
+            _ if self.superseded_by(name).is_some() => "is outdated",
+            (path, _) => {
+                return Ok(VolumeContent {
+                    directory: File::open(&path).context("open", &path)?,
+                    path,
+                });
+            }
+        };
+        Err(RuntimeError::Volume(format!(
+            "{name:?} {state} on this node: 'skep volume ls --binds' on a manager shows where the \
+             data of services is"
+        )))
     }
 
     fn require_directory(&self, name: &str) -> Result<(), RuntimeError> {
@@ -123,14 +154,18 @@ impl Runtime {
     /// created the volume.
     ///
     /// # Errors
-    /// If the volume is in use, is not empty and `may_replace` is false, or the archive cannot be
+    /// If the volume is in use, is not empty and `mode` refuses that, or the archive cannot be
     /// extracted. The volume is then unchanged.
     pub(crate) fn import_volume(
         &self,
         name: &str,
         source: &mut dyn Read,
-        may_replace: bool,
+        mode: ImportMode,
     ) -> Result<bool, ImportError> {
+        if is_bind(name) {
+            return self.volumes.import_bind(name, source, mode, self).map(|()| false);
+        }
+        let may_replace = mode == ImportMode::Replace;
         check_name(name)?;
         self.check_import(name, may_replace)?;
         let staging = self.volumes.trash_path();
@@ -149,9 +184,7 @@ impl Runtime {
         may_replace: bool,
     ) -> Result<bool, ImportError> {
         let root = self.volumes.stage(name, staging)?;
-        let source = io::BufReader::with_capacity(64 << 10, source);
-        let mut source = archive::decompress(source).map_err(ArchiveError::Read)?;
-        if !archive::restore(&mut source, root)?.has_root {
+        if !extract(source, root)?.has_root {
             fill::mark_default_root(staging);
         }
         copyup::sync(staging)?;
@@ -199,4 +232,10 @@ impl Runtime {
         }
         Ok(())
     }
+}
+
+/// Extracts an archive, which may be compressed, into an empty directory.
+pub(super) fn extract(source: &mut dyn Read, root: File) -> Result<Extracted, ArchiveError> {
+    let source = io::BufReader::with_capacity(64 << 10, source);
+    archive::restore(&mut archive::decompress(source).map_err(ArchiveError::Read)?, root)
 }

@@ -27,14 +27,10 @@ use crate::base::sync::Mutex;
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::fs_timeout;
-use crate::host::runtime::mounts::require_mounted;
 use crate::model::encoding::wire::Kind;
-use crate::model::host_path::may_hold_data;
 use crate::model::local_data::LABEL_IMAGE_PATH;
-use crate::model::service::Mount;
 use crate::model::volume::{NodeVolume, is_anonymous, is_bind, is_node_local};
-use crate::model::volume_copy::{self, Claims, Mismatch, Stamp};
+use crate::model::volume_copy::{self, ClaimedCopy, Claims, Mismatch, Stamp};
 
 const STAMP_FILE: &str = "stamp";
 const CLAIMS_FILE: &str = "claims";
@@ -63,10 +59,18 @@ struct Record {
 
 /// A generation counts only on the node that received it. After `leave`, or if the directory is
 /// copied to another node, it could otherwise outrank the copies of an unrelated service.
-#[derive(Debug, Serialize, Deserialize)]
-struct StoredStamp {
-    stamp: Stamp,
-    node: Option<NodeId>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredStamp {
+    pub(super) stamp: Stamp,
+    pub(super) node: Option<NodeId>,
+}
+
+impl StoredStamp {
+    /// The stamp as it counts on this node.
+    pub(super) fn on(self, node: Option<NodeId>) -> Stamp {
+        let is_own = node.is_some() && node == self.node;
+        if is_own { self.stamp } else { Stamp { generation: 0, ..self.stamp } }
+    }
 }
 
 /// The stamp of a copy that no service has claimed yet.
@@ -115,7 +119,7 @@ impl Volumes {
 
     /// Replaces the claims in memory. Returns whether [`Self::persist_claims`] has work to do.
     pub(crate) fn set_claims(&self, claims: Claims) -> bool {
-        let has_work = !claims.is_empty();
+        let has_work = !claims.is_empty() || !self.index.binds().is_empty();
         let previous = std::mem::replace(&mut self.claims.current.lock().claims, claims);
         self.claims.are_confirmed.store(true, Ordering::SeqCst);
         self.claims.are_unknown.swap(false, Ordering::SeqCst) || has_work || !previous.is_empty()
@@ -124,7 +128,7 @@ impl Volumes {
     /// Writes the claims and the generations that they issue, if they have changed. After a failure,
     /// the next session tries again.
     pub(crate) fn persist_claims(&self) {
-        if self.claims.are_unknown.load(Ordering::SeqCst) {
+        if self.are_claims_unknown() {
             return;
         }
         let mut persisted = self.claims.persisted.lock();
@@ -143,6 +147,9 @@ impl Volumes {
                 self.refresh(&volume.name);
             }
         }
+        if self.are_claims_confirmed() {
+            self.refresh_bind_stamps();
+        }
     }
 
     /// The IDs of the copies that the user has recently removed or replaced.
@@ -151,15 +158,15 @@ impl Volumes {
         self.claims.current.lock().removed.clone()
     }
 
-    /// Fails unless each of these volumes is unclaimed, or is the claimed copy.
+    /// Fails unless each of these names is unclaimed, or has the stamp of the claimed copy.
     pub(in crate::host::runtime) fn check_claims(
         &self,
         names: &[String],
     ) -> Result<(), RuntimeError> {
-        let are_unknown = self.claims.are_unknown.load(Ordering::SeqCst);
+        let are_unknown = self.are_claims_unknown();
         for name in names {
             self.check_confirmed(name)?;
-            if are_unknown && !is_anonymous(name) && self.get(name).is_none() {
+            if are_unknown && !is_anonymous(name) && !is_bind(name) && self.get(name).is_none() {
                 return Err(RuntimeError::WrongData {
                     name: name.clone(),
                     mismatch: Mismatch::Missing,
@@ -168,8 +175,13 @@ impl Volumes {
             if !self.claims.current.lock().claims.contains_key(name) {
                 continue;
             }
-            let _guard = self.lock.lock();
-            let found = self.refresh(name);
+            let _guard = (!is_bind(name)).then(|| self.lock.lock());
+            let found = if is_bind(name) {
+                self.stamp_binds(std::slice::from_ref(name));
+                Some(self.index.stamp(name).unwrap_or_default())
+            } else {
+                self.refresh(name)
+            };
             let record = self.claims.current.lock();
             if let Some(Err(mismatch)) =
                 record.claims.get(name).map(|it| it.check(found, &record.removed))
@@ -180,28 +192,20 @@ impl Volumes {
         Ok(())
     }
 
-    /// Fails if a claimed host path is gone, because a short-syntax bind would create an empty one.
-    pub(in crate::host::runtime) fn check_claimed_binds(
-        &self,
-        mounts: &[Mount],
-    ) -> Result<(), RuntimeError> {
-        let are_unknown = self.claims.are_unknown.load(Ordering::SeqCst);
-        let is_claimed = |path: &String| {
-            (are_unknown && may_hold_data(path))
-                || self.claims.current.lock().claims.contains_key(path)
-        };
-        for name in mounts.iter().filter_map(Mount::host_path).filter(is_claimed) {
-            self.check_confirmed(&name)?;
-            let path = PathBuf::from(&name);
-            let exists = move || {
-                require_mounted(&path)?;
-                path.try_exists().context("inspect the bind source", &path)
-            };
-            if !fs_timeout::run(Path::new(&name), &format!("the file system of {name}"), exists)? {
-                return Err(RuntimeError::WrongData { name, mismatch: Mismatch::Missing });
-            }
-        }
-        Ok(())
+    pub(super) fn claim(&self, name: &str) -> Option<ClaimedCopy> {
+        self.claims.current.lock().claims.get(name).copied()
+    }
+
+    pub(super) fn current_claims(&self) -> Claims {
+        self.claims.current.lock().claims.clone()
+    }
+
+    pub(super) fn are_claims_unknown(&self) -> bool {
+        self.claims.are_unknown.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn are_claims_confirmed(&self) -> bool {
+        self.claims.are_confirmed.load(Ordering::SeqCst)
     }
 
     pub(super) fn node_id(&self) -> Option<NodeId> {
@@ -235,10 +239,9 @@ impl Volumes {
     }
 
     /// Fails if a standby may have taken the claim while this node was off.
-    fn check_confirmed(&self, name: &str) -> Result<(), RuntimeError> {
-        let has_standby =
-            self.claims.current.lock().claims.get(name).is_some_and(|it| it.has_standby);
-        if has_standby && !self.claims.are_confirmed.load(Ordering::SeqCst) {
+    pub(super) fn check_confirmed(&self, name: &str) -> Result<(), RuntimeError> {
+        let has_standby = self.claim(name).is_some_and(|it| it.has_standby);
+        if has_standby && !self.are_claims_confirmed() {
             return Err(RuntimeError::WrongData {
                 name: name.to_owned(),
                 mismatch: Mismatch::Unconfirmed,
@@ -255,16 +258,19 @@ impl Volumes {
         }
     }
 
+    /// Notes in memory that the user replaces the claimed copy, which this node may have lost.
+    pub(super) fn record_claim_replaced(&self, name: &str) {
+        let record = &mut *self.claims.current.lock();
+        if let Some(claimed) = record.claims.get(name) {
+            volume_copy::record_removal(&mut record.removed, &record.claims, name, claimed.stamp);
+        }
+    }
+
     /// Makes a volume that was just imported a new copy, which satisfies the claim on this node. The
     /// caller holds the lock, and calls [`Self::persist_claims`] afterwards.
     pub(super) fn restamp_imported(&self, name: &str) {
         self.record_removal(name);
-        let mut guard = self.claims.current.lock();
-        let record = &mut *guard;
-        if let Some(claimed) = record.claims.get(name) {
-            volume_copy::record_removal(&mut record.removed, &record.claims, name, claimed.stamp);
-        }
-        drop(guard);
+        self.record_claim_replaced(name);
         if let Err(err) = self.write_stamp(&self.root.join(name), new_stamp()) {
             log::warn!("{}", err.full_text());
         }
@@ -293,6 +299,7 @@ impl Volumes {
     }
 
     pub(super) fn reindex_all(&self) -> Result<(), RuntimeError> {
+        self.reindex_binds();
         let _guard = self.lock.lock();
         self.index.load(self.list()?.into_iter().filter_map(|it| self.describe(it)).collect());
         Ok(())
@@ -322,7 +329,7 @@ impl Volumes {
     fn read_stamp(&self, name: &str) -> Option<Stamp> {
         let path = self.root.join(name).join(STAMP_FILE);
         let stored = state_file::read::<StoredStamp>(&path, Kind::VOLUME_STAMP, VERSION);
-        let StoredStamp { stamp, node } = match stored {
+        let stored = match stored {
             Ok(stored) => stored?,
             Err(err) => {
                 log::error!("{}", error_chain::format(&err));
@@ -331,8 +338,7 @@ impl Volumes {
                 return matches!(err, StateFileError::Io(_)).then(known);
             }
         };
-        let is_own = node.is_some() && node == self.claims.current.lock().node;
-        Some(if is_own { stamp } else { Stamp { generation: 0, ..stamp } })
+        Some(stored.on(self.node_id()))
     }
 
     pub(super) fn write_stamp(&self, volume_dir: &Path, stamp: Stamp) -> Result<(), RuntimeError> {
@@ -345,9 +351,9 @@ impl Volumes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::id::TaskId;
     use crate::model::encoding::wire;
-    use crate::model::service::MountKind;
-    use crate::model::volume_copy::ClaimedCopy;
+    use crate::model::service::{Mount, MountKind};
 
     #[test]
     fn nothing_is_created_until_damaged_claims_are_sent_again() {
@@ -356,8 +362,12 @@ mod tests {
         let (source, propagation) = ("/srv/skep-test-missing".to_owned(), <_>::default());
         let kind = MountKind::Bind { source, propagation, non_recursive: false };
         let (names, binds) = (["data".to_owned()], [Mount::new("/data".to_owned(), false, kind)]);
-        let passes =
-            || [volumes.check_claims(&names).is_ok(), volumes.check_claimed_binds(&binds).is_ok()];
+        let passes = || {
+            [
+                volumes.check_claims(&names).is_ok(),
+                volumes.check_binds(TaskId::new(1), &binds, &[]).is_ok(),
+            ]
+        };
         std::fs::write(root.join(CLAIMS_FILE), "").unwrap();
         volumes.load_claims(NodeId::new(2), &root);
         volumes.persist_claims();

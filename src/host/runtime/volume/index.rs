@@ -1,5 +1,5 @@
-//! The named volumes of a node, kept in memory so that the event loop can report them without
-//! reading the disk.
+//! The named volumes and bind sources of a node, kept in memory so that the event loop can report
+//! them without reading the disk.
 
 use async_channel::{Receiver, Sender};
 
@@ -12,6 +12,7 @@ use crate::model::volume_copy::Stamp;
 #[derive(Debug)]
 pub(crate) struct Index {
     volumes: Mutex<BTreeMap<String, NodeVolume>>,
+    binds: Mutex<Vec<NodeVolume>>,
     /// Holds one notification, which stands for all changes since the last one was received.
     changes: (Sender<()>, Receiver<()>),
     /// The same, for the changes that must not wait for a batch.
@@ -21,7 +22,7 @@ pub(crate) struct Index {
 impl Index {
     pub(super) fn new() -> Self {
         let (changes, urgent_changes) = (async_channel::bounded(1), async_channel::bounded(1));
-        Self { volumes: Mutex::default(), changes, urgent_changes }
+        Self { volumes: Mutex::default(), binds: Mutex::default(), changes, urgent_changes }
     }
 
     /// The named volumes, sorted by name.
@@ -30,8 +31,22 @@ impl Index {
         self.volumes.lock().values().cloned().collect()
     }
 
+    /// The bind sources that have a stamp, sorted by path.
+    #[must_use]
+    pub(crate) fn binds(&self) -> Vec<NodeVolume> {
+        self.binds.lock().clone()
+    }
+
+    pub(super) fn set_binds(&self, binds: Vec<NodeVolume>) {
+        if std::mem::replace(&mut *self.binds.lock(), binds.clone()) != binds {
+            self.notify();
+            self.notify_urgent();
+        }
+    }
+
     pub(super) fn stamp(&self, name: &str) -> Option<Stamp> {
-        self.volumes.lock().get(name).map(|volume| volume.stamp)
+        let of_bind = self.binds.lock().iter().find(|it| it.name == name).map(|it| it.stamp);
+        of_bind.or_else(|| self.volumes.lock().get(name).map(|volume| volume.stamp))
     }
 
     /// Waits until a named volume is created, changed or removed. Supports one waiter.

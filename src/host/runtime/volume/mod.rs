@@ -3,13 +3,14 @@
 //!
 //! A volume is created by an atomic rename. One lock serializes creation and removal. `fill`
 //! populates a volume from an image, `transfer` moves it between nodes, and `claims` checks that it
-//! is the copy that a service has claimed.
+//! is the copy that a service has claimed. `bind` extends all that to bind sources.
 //!
 //! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
 //! deletes such leftovers, and partially created `.NAME` directories.
 
 mod adopt;
 pub(crate) mod archive;
+mod bind;
 mod claims;
 mod driver;
 mod fill;
@@ -71,6 +72,7 @@ const TRASH_PREFIX: &str = ".-";
 pub struct Volumes {
     root: PathBuf,
     lock: Mutex<()>,
+    bind_stamps_lock: Mutex<()>,
     /// Counter for the names of temporary directories.
     trash_counter: AtomicU64,
     index: Index,
@@ -161,6 +163,7 @@ impl Volumes {
             transfers: Arc::new(Transfers::open(root.join(TRANSFERS_DIR))),
             root,
             lock: Mutex::new(()),
+            bind_stamps_lock: Mutex::new(()),
             trash_counter: AtomicU64::new(0),
             index: Index::new(),
             claims: claims::NodeClaims::default(),
@@ -496,7 +499,7 @@ fn remove_tree(path: &Path) -> Result<(), RuntimeError> {
     tree::remove_tree(path).context("remove", path)
 }
 
-fn to_wall(time: SystemTime) -> Wall {
+pub(super) fn to_wall(time: SystemTime) -> Wall {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Wall(u64::try_from(since.as_micros()).unwrap_or(0))
 }

@@ -155,6 +155,14 @@ impl Volumes {
             .collect()
     }
 
+    /// The bytes that this node can spare for standby copies.
+    pub(in crate::host::runtime) fn standby_space(&self) -> Result<u64, RuntimeError> {
+        let directory = Some(self.root.join(STANDBY_DIR)).filter(|it| it.exists());
+        let disk = rustix::fs::statvfs(directory.as_ref().unwrap_or(&self.root));
+        let disk = disk.map_err(std::io::Error::from).context("measure", &self.root)?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(reserve()))
+    }
+
     fn replicas(&self) -> impl Iterator<Item = Replica> {
         let entries = std::fs::read_dir(self.root.join(STANDBY_DIR)).into_iter().flatten();
         entries.filter_map(|it| Replica::open(it.ok()?.path()).ok())

@@ -4,17 +4,15 @@
 //! more.
 
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use crate::base::id::TaskId;
-use crate::host::os::clock;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::mounts::require_mounted;
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::pause::Parents;
+use crate::host::runtime::pause::Mounts;
+use crate::host::runtime::volume::bind::publish::{create_staging, staging_name, unused_name};
+use crate::host::runtime::volume::bind::{Obstacle, locate};
 use crate::host::runtime::volume::claims::new_stamp;
 use crate::host::runtime::volume::transfer::sync_dir;
 use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, remove_tree};
@@ -38,7 +36,7 @@ impl Runtime {
         }
         super::check_writable(&replica.directory)?;
         // A mount of a parent directory keeps working when the files are replaced.
-        check_unused(&self.find_writers(&request.data, Parents::Ignored)?)?;
+        check_unused(&self.find_writers(&request.data, Mounts::Writable)?)?;
         for name in &request.data {
             if replica.state.id != request.id || !replica.state.members.contains_key(name) {
                 return Err(PassError::Failed(format!(
@@ -69,7 +67,11 @@ impl Runtime {
             links::join(&tree)?;
             tree.sync()?;
             if is_bind(name) {
-                publish_bind(name, &staged.join(DATA_DIR), &tree)?;
+                volumes.promote_bind(
+                    name,
+                    &staged.join(DATA_DIR),
+                    Stamp::of_move(request.step, name),
+                )?;
                 remove_tree(&volumes.move_to_trash(&staged)?)?;
             } else {
                 let member = replica.state.members.get(name).cloned().unwrap_or_default();
@@ -95,17 +97,28 @@ impl Volumes {
         if !is_bind(name) {
             return Ok(());
         }
-        require_mounted(Path::new(name))?;
-        let (path, device) = (resolve(name), |path: &Path| path.metadata().map(|it| it.dev()).ok());
-        if self.root.starts_with(&path)
-            || device(&path).is_some_and(|it| Some(it) != path.parent().and_then(device))
-        {
-            return Err(PassError::Failed(format!(
-                "a promotion could not replace {name:?}, because it is a mount point or holds the \
-                 data root: bind a directory inside it"
-            )));
+        Ok(self.check_replaceable(&locate(name)?.0, Obstacle::MountPoint)?)
+    }
+
+    /// Publishes `staged`, through a copy if the bind source is on another mount.
+    fn promote_bind(&self, name: &str, staged: &Path, stamp: Stamp) -> Result<(), PassError> {
+        let beside = locate(name)?.0.with_file_name(staging_name("standby", name));
+        let (data, probe) = (beside.join(DATA_DIR), staged.with_file_name("probe"));
+        remove_tree(&beside)?;
+        create_staging(&beside)?;
+        // Two mounts of one file system have the same device number, but allow no rename.
+        if fs::rename(&beside, probe).is_ok() {
+            return Ok(self.publish_bind(name, staged, Some(stamp)).map(drop)?);
         }
-        Ok(())
+        let [tree, copy] = [staged, &data].map(|it| Tree::default().with(name, it.to_owned()));
+        let disk = File::open(&beside).context("open", &beside)?;
+        let published =
+            rounds::copy(&tree, &mut Applier::new(&copy, Space::unsized_copy(&disk, 0)))
+                .and_then(|()| links::join(&copy))
+                .and_then(|()| copy.sync())
+                .and_then(|()| Ok(self.publish_bind(name, &data, Some(stamp))?));
+        log_err_chain!(warn, remove_tree(&beside), "cannot clean up after a promotion");
+        published.map(drop)
     }
 
     /// Makes a directory with `_data` the volume `name`. The caller holds the lock.
@@ -144,47 +157,4 @@ pub(super) fn check_unused(writers: &[TaskId]) -> Result<(), PassError> {
             "task {task} can write to the files that would be replaced: stop its service"
         )))
     })
-}
-
-fn publish_bind(name: &str, staged: &Path, tree: &Tree) -> Result<(), PassError> {
-    let path = resolve(name);
-    let parent = path.parent().unwrap_or(&path);
-    create_dir(parent, 0o755)?;
-    if path.symlink_metadata().is_ok() && fs::remove_dir(&path).is_err() {
-        let aside = parent.join(unused_name(&path));
-        log::warn!("keeping the previous {path:?} of this node as {aside:?}");
-        fs::rename(&path, aside).context("rename", &path)?;
-    }
-    match fs::rename(staged, &path) {
-        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-            let temporary = parent.join(format!(".skep-standby-{}", Tree::key(name)));
-            remove_tree(&temporary)?;
-            let (copy, disk) = (
-                Tree::default().with(name, temporary.clone()),
-                File::open(parent).context("open", parent)?,
-            );
-            rounds::copy(tree, &mut Applier::new(&copy, Space::unsized_copy(&disk, 0)))?;
-            links::join(&copy)?;
-            copy.sync()?;
-            fs::rename(temporary, &path)
-        }
-        result => result,
-    }
-    .context("create", &path)?;
-    Tree::default().with(name, path).sync()
-}
-
-/// The user may have linked a bind source to another disk.
-fn resolve(name: &str) -> PathBuf {
-    fs::canonicalize(name).unwrap_or_else(|_| name.into())
-}
-
-/// `NAME.replaced-DATE-NUMBER`.
-fn unused_name(path: &Path) -> String {
-    let (name, (year, month, day)) =
-        (path.file_name().unwrap_or_default().to_string_lossy(), clock::wall().date());
-    let name = &name[..name.floor_char_boundary(220)];
-    let mut names =
-        (1..u32::MAX).map(|number| format!("{name}.replaced-{year}{month:02}{day:02}-{number}"));
-    names.find(|it| path.with_file_name(it).symlink_metadata().is_err()).unwrap_or_default()
 }

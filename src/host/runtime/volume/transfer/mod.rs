@@ -42,7 +42,10 @@ pub(super) const TRANSFERS_DIR: &str = "_transfers";
 pub(in crate::host::runtime) trait Tasks {
     fn all(&self) -> Result<Vec<TaskId>, RuntimeError>;
 
-    /// A task whose container has the volume mounted and has not exited.
+    /// A task whose container mounts this bind source or a path inside it, even read-only.
+    fn mounting(&self, path: &str) -> Result<Option<TaskId>, RuntimeError>;
+
+    /// A task whose container has not exited, and mounts the volume or can write to the bind source.
     fn running_with(&self, volume: &str) -> Result<Option<TaskId>, RuntimeError>;
 }
 

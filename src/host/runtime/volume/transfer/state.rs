@@ -141,6 +141,11 @@ impl Transfers {
         table.requests.contains_key(volume) || state.is_some_and(is_final)
     }
 
+    /// The bind sources that have had a move, and are or contain this path.
+    pub(in crate::host::runtime::volume) fn binds_around(&self, path: &str) -> Vec<String> {
+        self.lock().states.keys().filter(|it| Path::new(path).starts_with(it)).cloned().collect()
+    }
+
     pub(super) fn directory(&self, volume: &str) -> PathBuf {
         self.root.join(volume)
     }

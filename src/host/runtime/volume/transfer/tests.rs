@@ -30,6 +30,10 @@ impl Tasks for Node {
         Ok(vec![OLD_TASK])
     }
 
+    fn mounting(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
+        self.running_with(path)
+    }
+
     fn running_with(&self, _volume: &str) -> Result<Option<TaskId>, RuntimeError> {
         Ok(self.is_running.then_some(OLD_TASK))
     }

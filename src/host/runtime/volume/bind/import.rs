@@ -1,0 +1,159 @@
+//! Makes an archive the content of a bind source.
+//!
+//! The archive of a single file has that file as its only entry. A mount point cannot be renamed,
+//! so it must be empty, and receives the entries one by one. After a crash, the next import of the
+//! path deletes the staging directory.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::Obstacle;
+use super::publish::{Previous, create_staging, rename, staging_name};
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::archive::{ImportError, ImportMode, extract};
+use crate::host::runtime::volume::claims::new_stamp;
+use crate::host::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree};
+use crate::host::runtime::{copyup, data_status, data_version};
+
+/// The suffix of the one version that [`ImportMode::Update`] keeps.
+const PREVIOUS_SUFFIX: &str = ".skep-previous";
+
+impl Volumes {
+    pub(in crate::host::runtime::volume) fn import_bind(
+        &self,
+        name: &str,
+        source: &mut dyn Read,
+        mode: ImportMode,
+        tasks: &dyn Tasks,
+    ) -> Result<(), ImportError> {
+        let (path, subject) = (self.locate_data(name)?.0, format!("import {name}"));
+        let turn = self.transfers.wait_for_turn(&subject);
+        let _turn = turn.map_err(|err| ImportError::Conflict(err.to_string()))?;
+        let is_mount = path.is_dir() && self.obstacle(&path)? == Some(Obstacle::MountPoint);
+        let hidden = staging_name("import", name);
+        let staging = if is_mount { path.join(hidden) } else { path.with_file_name(hidden) };
+        remove_tree(&staging)?;
+        if !is_mount {
+            self.check_replaceable(&path, Obstacle::Home)?;
+        }
+        self.check_bind_unused(name, mode, tasks)?;
+        check_content(&path, mode, is_mount)?;
+        let imported = stage(source, &staging, &path, is_mount).and_then(|staged| {
+            self.check_bind_unused(name, mode, tasks)?;
+            Ok(self.publish_imported(name, &staged, &path, mode)?)
+        });
+        log_err_chain!(warn, remove_tree(&staging), "cannot clean up after an import");
+        imported
+    }
+
+    /// An update tolerates the tasks that mount the path, but not the writers of data inside it.
+    fn check_bind_unused(
+        &self,
+        name: &str,
+        mode: ImportMode,
+        tasks: &dyn Tasks,
+    ) -> Result<(), ImportError> {
+        if self.transfers.binds_around(name).iter().any(|it| self.transfers.is_moving(it)) {
+            return Err(ImportError::Conflict(format!(
+                "{name:?} is being moved: try again when the move has ended"
+            )));
+        }
+        let mut user = if mode == ImportMode::Update { None } else { tasks.mounting(name)? };
+        for other in self.current_claims().keys().filter(|it| *it != name) {
+            let is_around = mode != ImportMode::Update && Path::new(name).starts_with(other);
+            if is_around || Path::new(other).starts_with(name) {
+                user = user.or(tasks.running_with(other)?);
+            }
+        }
+        user.map_or(Ok(()), |task| {
+            Err(ImportError::Conflict(format!(
+                "{name:?} is in use by task {task}: stop its service with 'skep service scale SERVICE=0'"
+            )))
+        })
+    }
+
+    /// Unless this is an update, the files are a new copy that satisfies the claim on this node.
+    fn publish_imported(
+        &self,
+        name: &str,
+        staged: &Path,
+        path: &Path,
+        mode: ImportMode,
+    ) -> Result<(), RuntimeError> {
+        let is_claimed = self.claim(name).is_some_and(|it| it.superseded_by.is_none());
+        let stamp = if mode == ImportMode::Update {
+            self.index.stamp(name)
+        } else if is_claimed {
+            // The leader must not see the new stamp without the removal of the old one.
+            self.record_claim_replaced(name);
+            self.persist_claims();
+            Some(new_stamp())
+        } else {
+            None
+        };
+        if staged.starts_with(path) {
+            for entry in fs::read_dir(staged).context("list", staged)? {
+                let entry = entry.context("list", staged)?;
+                fs::rename(entry.path(), path.join(entry.file_name())).context("fill", path)?;
+            }
+            copyup::copy_owner_and_mode(staged, path)?;
+            copyup::sync(path)?;
+            let inode = path.metadata().context("inspect", path)?.ino();
+            return self.set_bind_stamp(name, stamp.map(|it| (it, inode)));
+        }
+        if let (Previous::SetAside(aside), ImportMode::Update) =
+            (self.publish_bind(name, staged, stamp)?, mode)
+        {
+            let mut previous = path.to_owned();
+            previous.as_mut_os_string().push(PREVIOUS_SUFFIX);
+            remove_tree(&previous)?;
+            rename(&aside, &previous)?;
+        }
+        Ok(())
+    }
+}
+
+/// Fails if the path has content that this import may not replace.
+fn check_content(path: &Path, mode: ImportMode, is_mount: bool) -> Result<(), ImportError> {
+    let reason = match mode {
+        _ if !data_status::inspect(path, false)?.has_content => return Ok(()),
+        _ if is_mount => "is a mount point and is not empty: move its content away first",
+        ImportMode::Create => {
+            "is not empty: add --replace, which keeps its content under another name"
+        }
+        ImportMode::Update if data_version::read(path).is_none() => {
+            "is too large for configuration files: replace it with 'skep volume import --replace'"
+        }
+        ImportMode::Update | ImportMode::Replace => return Ok(()),
+    };
+    Err(ImportError::Conflict(format!("{path:?} {reason}")))
+}
+
+/// Extracts the archive below `staging`, and returns the file or directory that replaces `path`.
+fn stage(
+    source: &mut dyn Read,
+    staging: &Path,
+    path: &Path,
+    is_mount: bool,
+) -> Result<PathBuf, ImportError> {
+    let data = staging.join(DATA_DIR);
+    create_staging(staging)?;
+    create_dir(&data, 0o755)?;
+    let extracted = extract(source, File::open(&data).context("open", &data)?)?;
+    if !extracted.has_root && path.is_dir() {
+        copyup::copy_owner_and_mode(path, &data)?;
+    }
+    copyup::sync(staging)?;
+    let is_single = extracted.entries == 1 && !extracted.has_root && !is_mount;
+    let file = fs::read_dir(&data).context("list", &data)?.flatten().next().filter(|entry| {
+        // Another program's archive of a directory with one file looks the same.
+        let has_name = !path.exists() && path.ends_with(entry.file_name());
+        is_single
+            && entry.file_type().is_ok_and(|it| it.is_file())
+            && (extracted.is_backup || path.is_file() || has_name)
+    });
+    Ok(file.map_or(data, |it| it.path()))
+}

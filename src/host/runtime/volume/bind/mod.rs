@@ -1,0 +1,106 @@
+//! Bind sources that hold a service's data.
+//!
+//! `stamps` identifies this node's copies, `publish` puts new files at a path, `import` does that
+//! for an archive, and `superseded` renames a copy that services have left.
+//!
+//! **Invariant:** the user's files are renamed, never deleted or overwritten. A path may be on a
+//! file system that hangs, so no lock that other data needs is held while it is accessed.
+
+mod import;
+pub(super) mod publish;
+mod stamps;
+mod superseded;
+
+use std::fs::Metadata;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use super::Volumes;
+use crate::host::os::mount_table::{self, resolve};
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::fs_timeout;
+use crate::host::runtime::mounts::require_mounted;
+use crate::model::host_path::may_hold_data;
+use crate::model::protocol::delivery::clean_path;
+
+/// Why a path should keep its name, from the strongest reason to the weakest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error("it holds the data root")]
+    DataRoot,
+    #[error("it is a mount point")]
+    MountPoint,
+    #[error("it contains a mount point")]
+    InnerMount,
+    #[error("it is or contains a home directory")]
+    Home,
+    #[error("it is a project folder")]
+    Project,
+}
+
+/// The path of a bind source without symbolic links, and its status if it exists. Fails if its file
+/// system is not mounted or does not respond.
+pub(super) fn locate(name: &str) -> Result<(PathBuf, Option<Metadata>), RuntimeError> {
+    fs_timeout::access(name, |path| {
+        require_mounted(path)?;
+        let status = match path.metadata() {
+            Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                None
+            }
+            result => Some(result.context("inspect the bind source", path)?),
+        };
+        Ok((resolve(path), status))
+    })
+}
+
+impl Volumes {
+    /// Like [`locate`], but refuses a path that an export, an import or a move must not copy.
+    pub(super) fn locate_data(
+        &self,
+        name: &str,
+    ) -> Result<(PathBuf, Option<Metadata>), RuntimeError> {
+        let ((path, status), data_root) = (locate(name)?, resolve(&self.mounter.data_root));
+        let reason = if clean_path(name) != name {
+            "its path is not normalized"
+        } else if !may_hold_data(name) || !may_hold_data(&path.to_string_lossy()) {
+            "it belongs to the node's system"
+        } else if path.starts_with(&data_root) || data_root.starts_with(&path) {
+            "it overlaps skep's data root"
+        } else if status.as_ref().is_some_and(|it| !it.is_dir() && !it.is_file()) {
+            "it is neither a directory nor a regular file"
+        } else {
+            return Ok((path, status));
+        };
+        Err(RuntimeError::Volume(format!(
+            "cannot copy {name:?}, because {reason}: name a path with an application's data"
+        )))
+    }
+
+    /// The strongest reason not to rename a path that [`locate`] has returned.
+    fn obstacle(&self, path: &Path) -> Result<Option<Obstacle>, RuntimeError> {
+        let mounts = mount_table::mounted().context("read the mount table for", path)?;
+        let has_file =
+            |stem| ["yaml", "yml"].iter().any(|it| path.join(format!("{stem}.{it}")).exists());
+        let reasons = [
+            (Obstacle::DataRoot, resolve(&self.root).starts_with(path)),
+            (Obstacle::MountPoint, mounts.iter().any(|it| it == path)),
+            (Obstacle::InnerMount, mounts.iter().any(|it| it.starts_with(path))),
+            (
+                Obstacle::Home,
+                holds_home(path, &std::fs::read_to_string("/etc/passwd").unwrap_or_default()),
+            ),
+            (Obstacle::Project, has_file("compose") || has_file("docker-compose")),
+        ];
+        Ok(reasons.into_iter().find(|it| it.1).map(|it| it.0))
+    }
+}
+
+/// Ignores system accounts, whose home is often an application's data directory.
+fn holds_home(path: &Path, passwd: &str) -> bool {
+    passwd.lines().any(|line| {
+        let mut fields = line.split(':');
+        let uid = fields.nth(2).and_then(|it| it.parse::<u32>().ok());
+        matches!(uid, Some(0 | 1_000..65_534))
+            && fields.nth(2).is_some_and(|it| Path::new(it).starts_with(path))
+    })
+}

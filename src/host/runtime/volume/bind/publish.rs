@@ -1,0 +1,138 @@
+//! Puts the files of a move, a promotion or an import at the path of a bind source.
+//!
+//! The files are staged in a hidden directory beside the path, so that one rename publishes them on
+//! any disk. A symbolic link stays, and its target is replaced.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+use super::{Obstacle, locate};
+use crate::host::os::clock;
+use crate::host::runtime::copyup;
+use crate::host::runtime::data_version::are_identical;
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::transfer::sync_dir;
+use crate::host::runtime::volume::{Volumes, remove_tree};
+use crate::host::transfer::rounds::Tree;
+use crate::model::volume_copy::Stamp;
+
+/// What a publication found at the path.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Previous {
+    /// Nothing, or an empty directory.
+    Nothing,
+    /// The same files, which stay in place.
+    Identical,
+    /// Other files, which now have this path.
+    SetAside(PathBuf),
+}
+
+impl Volumes {
+    /// Fails if `weakest` or a stronger obstacle forbids replacing a path that [`locate`] returned.
+    pub(in crate::host::runtime::volume) fn check_replaceable(
+        &self,
+        path: &Path,
+        weakest: Obstacle,
+    ) -> Result<(), RuntimeError> {
+        self.obstacle(path)?.filter(|it| *it <= weakest).map_or(Ok(()), |obstacle| {
+            Err(RuntimeError::Volume(format!(
+                "cannot replace {path:?}, because {obstacle}: bind a directory inside it"
+            )))
+        })
+    }
+
+    /// Renames `staged`, which is synced and on the same mount, to the bind source. Safe to repeat
+    /// while `staged` exists. Other files never have the new stamp, even after a crash.
+    pub(in crate::host::runtime::volume) fn publish_bind(
+        &self,
+        name: &str,
+        staged: &Path,
+        stamp: Option<Stamp>,
+    ) -> Result<Previous, RuntimeError> {
+        self.with_bind_locked(name, || {
+            let (path, status) = locate(name)?;
+            let store_stamp = |file: &Path| {
+                let inode = file.metadata().context("inspect", file)?.ino();
+                self.set_bind_stamp(name, stamp.map(|it| (it, inode)))
+            };
+            if are_identical(&path, staged) {
+                copyup::sync(&path)?;
+                return store_stamp(&path).map(|()| Previous::Identical);
+            }
+            let is_in_the_way = status.is_some() && fs::remove_dir(&path).is_err();
+            let aside = is_in_the_way.then(|| set_aside(&path)).transpose()?;
+            let old_stamp = self.index.stamp(name).zip(status.map(|it| it.ino()));
+            if let Err(err) = store_stamp(staged).and_then(|()| rename(staged, &path)) {
+                if staged.exists() {
+                    self.set_bind_stamp(name, old_stamp)?;
+                    aside.iter().try_for_each(|it| rename(it, &path))?;
+                }
+                return Err(err);
+            }
+            Ok(aside.map_or(Previous::Nothing, Previous::SetAside))
+        })
+    }
+
+    /// Calls `work` while no other thread renames this bind source.
+    pub(in crate::host::runtime::volume) fn with_bind_locked<T>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> Result<T, RuntimeError>,
+    ) -> Result<T, RuntimeError> {
+        let subject = format!("rename {name}");
+        let turn = self.transfers.wait_for_turn(&subject);
+        let _turn = turn.map_err(|err| RuntimeError::Unavailable(err.to_string()))?;
+        work()
+    }
+}
+
+/// The name of the hidden directory in which an operation stages a bind source.
+pub(crate) fn staging_name(operation: &str, name: &str) -> String {
+    format!(".skep-{operation}-{}", Tree::key(name))
+}
+
+/// Creates a private directory, or keeps the one that an earlier call has created.
+pub(crate) fn create_staging(path: &Path) -> Result<(), RuntimeError> {
+    path.parent().map_or(Ok(()), create_user_dir)?;
+    let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == nix::unistd::geteuid().as_raw();
+    if !path.symlink_metadata().is_ok_and(is_own) {
+        remove_tree(path)?;
+    }
+    create_dir(path, 0o700)
+}
+
+/// Creates a missing directory and its parents, with the owner of the directory above them.
+pub(crate) fn create_user_dir(path: &Path) -> Result<(), RuntimeError> {
+    let Some(parent) = path.parent().filter(|_| !path.exists()) else { return Ok(()) };
+    create_user_dir(parent)?;
+    create_dir(path, 0o755)?;
+    let owned = parent.metadata().and_then(|it| lchown(path, Some(it.uid()), Some(it.gid())));
+    log_err!(warn, owned, "cannot set the owner of {path:?}");
+    sync_dir(parent)
+}
+
+/// Renames a path to its [`unused_name`], and returns the new path.
+pub(crate) fn set_aside(path: &Path) -> Result<PathBuf, RuntimeError> {
+    let aside = path.with_file_name(unused_name(path));
+    rename(path, &aside)?;
+    log::warn!("keeping the previous {path:?} of this node as {aside:?}");
+    Ok(aside)
+}
+
+/// Renames durably.
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+    fs::rename(from, to).context("rename", from)?;
+    to.parent().map_or(Ok(()), sync_dir)
+}
+
+/// `NAME.replaced-DATE-NUMBER`.
+pub(crate) fn unused_name(path: &Path) -> String {
+    let (name, (year, month, day)) =
+        (path.file_name().unwrap_or_default().to_string_lossy(), clock::wall().date());
+    let name = &name[..name.floor_char_boundary(220)];
+    let mut names =
+        (1..u32::MAX).map(|number| format!("{name}.replaced-{year}{month:02}{day:02}-{number}"));
+    names.find(|it| path.with_file_name(it).symlink_metadata().is_err()).unwrap_or_default()
+}

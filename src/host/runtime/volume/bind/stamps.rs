@@ -1,0 +1,147 @@
+//! The stamps of this node's bind sources, and the check before a task uses one.
+//!
+//! All stamps are in `node/bind-stamps` in the data root, which older releases ignore. A stamp
+//! belongs to the path, so it stays when the user edits, replaces or deletes the files.
+
+use std::os::unix::fs::MetadataExt;
+
+use super::locate;
+use crate::base::collections::BTreeMap;
+use crate::base::id::TaskId;
+use crate::host::disk::state_file;
+use crate::host::runtime::error::RuntimeError;
+use crate::host::runtime::volume::claims::{StoredStamp, new_stamp};
+use crate::host::runtime::volume::{Volumes, failed};
+use crate::model::encoding::wire::Kind;
+use crate::model::host_path::may_hold_data;
+use crate::model::service::Mount;
+use crate::model::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use crate::model::volume_copy::{Mismatch, Stamp};
+
+const FILE: &str = "node/bind-stamps";
+const VERSION: u16 = 1;
+
+/// The stamp and the inode number of each path. Beyond [`NODE_VOLUMES_MAX`], the unclaimed ones are
+/// dropped.
+type Stamps = BTreeMap<String, (StoredStamp, u64)>;
+
+impl Volumes {
+    /// Fails unless a task may use its bind sources now. Those that its service claims must be the
+    /// claimed copies. Those that another service claims only have to exist.
+    pub(crate) fn check_binds(
+        &self,
+        task: TaskId,
+        mounts: &[Mount],
+        claimed: &[String],
+    ) -> Result<(), RuntimeError> {
+        for mount in mounts {
+            let Some(name) = mount.host_path() else { continue };
+            let is_claimed = claimed.contains(&name);
+            if is_claimed || !mount.read_only {
+                self.check_transfers(task, &self.transfers.binds_around(&name))?;
+            }
+            self.check_bind(&name, is_claimed)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a claimed path is gone, because a short-syntax bind would create an empty one.
+    fn check_bind(&self, name: &str, needs_stamp: bool) -> Result<(), RuntimeError> {
+        let may_be_claimed = self.are_claims_unknown() && may_hold_data(name);
+        if self.claim(name).is_none() && !may_be_claimed {
+            return Ok(());
+        }
+        self.check_confirmed(name)?;
+        if locate(name)?.1.is_none() {
+            return Err(RuntimeError::WrongData {
+                name: name.to_owned(),
+                mismatch: Mismatch::Missing,
+            });
+        }
+        if needs_stamp { self.check_claims(&[name.to_owned()]) } else { Ok(()) }
+    }
+
+    /// Gives a stamp to those of these paths that exist, and stores the generations that their
+    /// claims issue. Writes nothing if the stamps are current.
+    pub(in crate::host::runtime) fn stamp_binds(&self, names: &[String]) {
+        for name in names {
+            let Ok((_, Some(status))) = locate(name) else { continue };
+            let stored = self.edit_bind_stamps(&|stamps| {
+                let (claim, node) = (self.claim(name).unwrap_or_default(), self.node_id());
+                if claim.superseded_by.is_none() {
+                    let found = stamps.get(name).map_or_else(new_stamp, |it| it.0.on(node));
+                    let stamp = claim.raise(found).unwrap_or(found);
+                    stamps.insert(name.clone(), (StoredStamp { stamp, node }, status.ino()));
+                }
+            });
+            log_err_chain!(warn, stored, "cannot store the stamp of {name:?}");
+        }
+    }
+
+    /// Stamps the claimed paths, and forgets unclaimed ones that are gone.
+    pub(in crate::host::runtime::volume) fn refresh_bind_stamps(&self) {
+        self.stamp_binds(&Vec::from_iter(
+            self.current_claims().into_keys().filter(|it| is_bind(it)),
+        ));
+        let known = self.index.binds();
+        for NodeVolume { name, .. } in known.iter().filter(|it| self.claim(&it.name).is_none()) {
+            let is_unused =
+                || known.len() > NODE_VOLUMES_MAX || matches!(locate(name), Ok((_, None)));
+            // A publication stores the stamp just before the path appears.
+            let forget = || if is_unused() { self.set_bind_stamp(name, None) } else { Ok(()) };
+            if is_unused() {
+                log_err_chain!(warn, self.with_bind_locked(name, forget), "cannot forget {name:?}");
+            }
+        }
+    }
+
+    /// Stores a stamp with the path's inode number, or drops the stamp.
+    pub(in crate::host::runtime::volume) fn set_bind_stamp(
+        &self,
+        name: &str,
+        new: Option<(Stamp, u64)>,
+    ) -> Result<(), RuntimeError> {
+        self.edit_bind_stamps(&|stamps| {
+            stamps.remove(name);
+            if let Some((stamp, inode)) = new {
+                stamps
+                    .insert(name.to_owned(), (StoredStamp { stamp, node: self.node_id() }, inode));
+            }
+        })
+    }
+
+    pub(in crate::host::runtime::volume) fn reindex_binds(&self) {
+        log_err_chain!(
+            error,
+            self.edit_bind_stamps(&|_| {}),
+            "cannot read the stamps of bind sources"
+        );
+    }
+
+    /// Reads the stamps, writes them if `edit` changes them, and updates the index.
+    fn edit_bind_stamps(&self, edit: &dyn Fn(&mut Stamps)) -> Result<(), RuntimeError> {
+        let (_guard, path) = (self.bind_stamps_lock.lock(), self.mounter.data_root.join(FILE));
+        let stored: Stamps = match state_file::read(&path, Kind::BIND_STAMPS, VERSION) {
+            Err(err) if err.is_damage() => {
+                log_chain!(error, err, "the bind sources get new stamps");
+                Stamps::new()
+            }
+            result => result.map_err(|err| failed(&path, err))?.unwrap_or_default(),
+        };
+        let mut stamps = stored.clone();
+        edit(&mut stamps);
+        if stamps != stored {
+            state_file::write(&path, Kind::BIND_STAMPS, VERSION, &stamps)
+                .map_err(|err| failed(&path, err))?;
+        }
+        let describe = |(name, (stored, inode)): (String, (StoredStamp, u64))| NodeVolume {
+            name,
+            local: true,
+            stamp: stored.on(self.node_id()),
+            inode,
+            ..<_>::default()
+        };
+        self.index.set_binds(stamps.into_iter().map(describe).collect());
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! Renames the copy of a bind source that services have left, so that no backup or user mistakes it
+//! for live data.
+//!
+//! The node acts only on claims that a leader has sent since the daemon started, because the user
+//! may have chosen this copy again while the node was off.
+
+use std::os::unix::fs::MetadataExt;
+
+use super::locate;
+use super::publish::set_aside;
+use crate::host::runtime::error::RuntimeError;
+use crate::host::runtime::volume::{Tasks, Volumes};
+use crate::host::runtime::{data_status, fs_timeout};
+use crate::model::local_data::overlaps;
+
+impl Volumes {
+    /// Sets the superseded copies aside. Returns a warning for each one that stays.
+    pub(in crate::host::runtime) fn set_superseded_aside(&self, tasks: &dyn Tasks) -> Vec<String> {
+        let mut warnings = Vec::new();
+        // A directory sorts before the paths inside it, which it takes along.
+        for name in self.index.binds().iter().map(|it| &it.name) {
+            if self.are_claims_confirmed()
+                && self.superseded_by(name).is_some()
+                && let Err(err) = locate(name)
+                    .and_then(|_| self.with_bind_locked(name, || self.retire(name, tasks)))
+            {
+                warnings.push(format!(
+                    "{name:?} is outdated, because its services now use the copy on another node. \
+                     skep has not renamed it ({}): rename, empty or remove it, and back up the live \
+                     data with 'skep volume export {name}' on a manager",
+                    err.full_text()
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// The inode number of the live copy, if this node still has the superseded one.
+    pub(in crate::host::runtime::volume) fn superseded_by(&self, name: &str) -> Option<u64> {
+        let stamp = self.index.stamp(name)?;
+        self.claim(name).filter(|it| it.stamp.id == stamp.id)?.superseded_by
+    }
+
+    /// Renames the path unless it is empty or shared with the new node, and drops its stamp.
+    fn retire(&self, name: &str, tasks: &dyn Tasks) -> Result<(), RuntimeError> {
+        let Some(live_inode) = self.superseded_by(name) else { return Ok(()) };
+        let (path, status) = locate(name)?;
+        let found = fs_timeout::access(name, |path| data_status::inspect(path, false))?;
+        let is_outdated =
+            status.is_some_and(|it| it.ino() != live_inode && (it.is_dir() || it.len() > 0));
+        if is_outdated && found.has_content && !found.is_network {
+            let mut claims = self.current_claims().into_iter();
+            let live =
+                claims.find(|(other, it)| it.superseded_by.is_none() && overlaps(name, other));
+            let reason = (self.obstacle(&path)?.map(|it| it.to_string()))
+                .or(live.map(|(other, _)| format!("a service claims {other:?} on this node")))
+                .or(tasks.mounting(name)?.map(|task| format!("task {task} uses it")));
+            if let Some(reason) = reason {
+                return Err(RuntimeError::Volume(reason));
+            }
+            fs_timeout::access(name, move |_| set_aside(&path))?;
+        }
+        self.set_bind_stamp(name, None)
+    }
+}
