@@ -1,6 +1,6 @@
 //! Adds the progress of image pulls to the tasks in a response.
 //!
-//! Progress is never in the Raft log. A worker sets a task's message to [`MESSAGE_PULLING`] once,
+//! Progress is never in the Raft log. A worker reports a task's [`Wait::Image`] once,
 //! and a manager asks only the nodes of such tasks. A node that does not
 //! respond delays a response by at most [`TIMEOUT`], and its tasks show no progress.
 
@@ -16,7 +16,7 @@ use crate::daemon::rpc::RpcClient;
 use crate::logic::manager::io::View;
 use crate::model::engine::task::{PullStatus, Task};
 use crate::model::node::NodeState;
-use crate::model::task::MESSAGE_PULLING;
+use crate::model::status::Wait;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -54,7 +54,7 @@ impl PullProgress {
             if let Some(pull) = pulling_node(task).and_then(|node| pulls.get(&node)?.get(image)) {
                 let mut pull = pull.clone();
                 pull.phase.truncate(pull.phase.floor_char_boundary(PHASE_BYTES_MAX));
-                task.status.message = format!("{MESSAGE_PULLING}: {pull}");
+                task.status.message = format!("{}: {pull}", Wait::Image.message());
                 task.status.pull = Some(pull);
             }
         }

@@ -14,7 +14,6 @@ use crate::model::service::{
     UpdateConfig, UpdateOrder, UpdateStatus,
 };
 use crate::model::task::{Address, TaskState};
-use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 use super::{as_written, container, nanos, network};
 
@@ -142,7 +141,7 @@ pub(crate) fn status(service: &Service, view: &View) -> json::ServiceStatus {
     let running = tasks().filter(|task| {
         // A task that waits for its data after a reboot has no container, but keeps its state.
         task.status.state == TaskState::Running
-            && task.status.message != MESSAGE_AWAITS_DATA
+            && !task.status.awaits_data()
             && !task.node.is_some_and(|it| down.contains(&it))
     });
     let desired = tasks().filter(|task| task.should_run()).count();

@@ -10,7 +10,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{LocalTasks, Task};
 use crate::model::image::reference::strip_digest;
-use crate::model::task::MESSAGE_PULLING;
+use crate::model::status::Wait;
 
 /// The route that lists the tasks of the daemon's own node.
 pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
@@ -152,7 +152,7 @@ fn state_suffix(task: &Task, now: i64) -> String {
         return format!(" ({pull})");
     }
     if task.status.is_pulling() && task.status.err.is_empty() {
-        return format!(" ({MESSAGE_PULLING})");
+        return format!(" ({})", Wait::Image.message());
     }
     match age::parse_micros(&task.not_before).map(|due| due.saturating_sub(now)) {
         Some(remaining @ 1..) => {

@@ -38,6 +38,7 @@ pub mod security;
 pub mod service;
 pub mod spec_check;
 pub mod standby;
+pub mod status;
 pub mod task;
 pub mod volume;
 pub mod volume_copy;

@@ -6,9 +6,6 @@ use super::encoding::wire::{self, Kind, WireError};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 
-/// Starts the update message of a held service. Any update of the service clears that message.
-pub const HELD_PREFIX: &str = "held after a restore: ";
-
 /// The kind of the resource that records the fences of absent nodes.
 pub(crate) const FENCES_KIND: &str = "fences";
 

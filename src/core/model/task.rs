@@ -12,12 +12,6 @@ use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Wall};
 
-/// The status message of a preparing task whose node lacks its image.
-pub const MESSAGE_PULLING: &str = "pulling the image";
-
-/// The status message of a running task that is kept although its health check fails.
-pub(crate) const MESSAGE_UNHEALTHY: &str = "unhealthy";
-
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
 /// measured on its monotonic clock. A standby can extend it ([`super::lease`]).
 pub const LEASE: Span = Span::from_secs(5);
@@ -314,20 +308,6 @@ pub struct TaskStatus {
     pub exit_code: Option<i32>,
     /// Host-mode ports, with the numbers that the node bound.
     pub ports: Vec<Port>,
-}
-
-impl TaskStatus {
-    /// Whether the task keeps running although its health check fails. `err` has the cause.
-    #[must_use]
-    pub fn is_unhealthy(&self) -> bool {
-        self.state == TaskState::Running && self.message == MESSAGE_UNHEALTHY
-    }
-
-    /// Whether the node does not start the task, because its data is not there.
-    #[must_use]
-    pub fn awaits_data(&self) -> bool {
-        self.message == super::volume_copy::MESSAGE_AWAITS_DATA
-    }
 }
 
 #[cfg(test)]

@@ -26,9 +26,6 @@ pub const BIND_LEVEL: u32 = 11;
 /// is dropped first.
 const REMOVED_MAX: usize = 64;
 
-/// The status message of a task that its node does not start, because its data is not there.
-pub const MESSAGE_AWAITS_DATA: &str = "waiting for its data";
-
 /// The identity of one copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
@@ -114,7 +111,7 @@ impl ClaimedCopy {
 }
 
 impl Mismatch {
-    /// The cause and the remedy, for a task's status.
+    /// The cause and the remedy, for a task's status. [`super::status`] decodes the cause.
     #[must_use]
     pub fn explain(self, name: &str, node: &str) -> String {
         match self {

@@ -414,6 +414,7 @@ impl World {
             history.lost.clone_from(&history.current);
             if !self.is_identified(lost, &name) {
                 self.count("claims lost without a trace");
+                self.reference.unordered.insert(name.clone());
                 self.set_current(&name, None);
                 self.history_of(&name).released_at = Time(0);
             }

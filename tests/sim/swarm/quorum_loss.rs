@@ -61,8 +61,6 @@ pub(super) struct QuorumLoss {
     forced_incarnation: Option<u64>,
     /// The survivor's containers at that time.
     survivor_containers: BTreeSet<TaskId>,
-    /// The end of the survivor's log at that time.
-    forced_index: u64,
 }
 
 /// The next step of the scenario.
@@ -219,7 +217,6 @@ impl World {
             trace!(self.now, "{survivor} is forcing a new cluster");
             self.quorum_loss.forced_incarnation = Some(self.machines[survivor].incarnation);
             self.adopt_survivor_history(survivor, term, last);
-            self.quorum_loss.forced_index = last;
             self.quorum_loss.survivor_containers = self.expected_containers(survivor);
         } else if attempts > FORCE_ATTEMPTS_MAX && self.quorum_loss.forced_incarnation.is_none() {
             trace!(self.now, "{survivor} cannot force a new cluster: repairing the others");
@@ -244,6 +241,7 @@ impl World {
         trace!(self.now, "{retained} of {all} entries are retained");
         count(&mut self.counts, "committed entries discarded", all - retained);
         let old_epoch = self.reference.fork(retained);
+        self.reference.forked_at = last;
         let leaders = self.leaders.clone();
         self.leaders.retain(|leader_term, _| *leader_term <= term);
         self.discard_responses(retained, &old_epoch);
@@ -311,10 +309,7 @@ impl World {
         };
         let node = task.node.and_then(|node| store.node(node));
         store.service(task.service).zip(node).is_some_and(|(service, node)| {
-            // A merge starts a stopped service again if a returning node has newer tasks of it.
-            let is_active = node.spec.availability != Availability::Drain
-                && !service.spec.stopped
-                && !self.reference.was_stopped_after(service.id, self.quorum_loss.forced_index);
+            let is_active = node.spec.availability != Availability::Drain && !service.spec.stopped;
             is_active && satisfies_constraints(service, node) && !task.is_outdated(service)
         })
     }

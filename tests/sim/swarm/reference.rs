@@ -19,7 +19,7 @@ use skep::model::task::{Task, TaskState};
 use skep::model::volume;
 use skep::model::volume_move::{self, VolumeMove};
 
-use super::volumes::names_a_remedy;
+use super::volumes::{names_a_remedy, volumes_of};
 
 /// Managers' store hashes are compared at every index divisible by this.
 const HASH_INTERVAL: u64 = 16;
@@ -50,6 +50,12 @@ pub(crate) struct ReferenceState {
     pub rebalance_enabled: bool,
     /// A disk or the store may have gone back, so services may be held or wait for their data.
     pub may_lose_data: bool,
+    /// The data whose current copy had no generation on its disk when the store went back.
+    pub unordered: BTreeSet<String>,
+    /// The services that the user has stopped since then.
+    stopped: BTreeSet<ServiceId>,
+    /// The last index that this history may share with a lost one.
+    pub forked_at: u64,
     /// The old and new versions of changed standbys, until their invariants take them.
     pub standby_changes: Vec<(Standby, Standby)>,
     /// Change counter, used to skip repeated checks.
@@ -140,21 +146,9 @@ impl ReferenceState {
         self.entries.get(at) == Some(&(entry.term, hash_of(entry)))
     }
 
-    /// Whether an entry after `index` has stored the service as stopped.
-    pub(crate) fn was_stopped_after(&self, service: ServiceId, index: u64) -> bool {
-        let stops = |change: &Change| match change {
-            Change::Put(Object::Service(it)) => it.id == service && it.spec.stopped,
-            Change::Put(_) | Change::Remove(_) => false,
-        };
-        self.history.iter().filter(|it| it.index > index).any(|entry| {
-            let Payload::Command(data) = &entry.payload else { return false };
-            codec::decode_entry(data).expect("a committed entry decodes").changes.iter().any(stops)
-        })
-    }
-
     /// Truncates the history to its first `retained` entries and returns the previous history.
     pub(crate) fn fork(&mut self, retained: u64) -> Self {
-        let mut new = Self { may_lose_data: true, ..Self::default() };
+        let mut new = Self { forked_at: retained, may_lose_data: true, ..Self::default() };
         for entry in &self.history[..usize::try_from(retained).unwrap()] {
             new.invariant_committed_entries_never_change(entry, &|_| true);
         }
@@ -207,6 +201,7 @@ impl ReferenceState {
                 }
                 Effect::Put(Stored::Service(service)) => {
                     self.invariant_no_port_or_vip_twice(service);
+                    self.invariant_only_the_user_starts_a_stopped_service(service, decoded.request);
                     super::groups::invariant_a_due_time_starts_one_run(service, &before);
                     self.invariant_a_healthy_cluster_holds_no_service(service);
                 }
@@ -306,7 +301,7 @@ impl ReferenceState {
 
     /// A slot has one unfinished, up-to-date task with desired state running. Two are allowed only
     /// if one was on an unreachable node when that was decided, during a start-first update or
-    /// a rebalancing move, or by [`keeps_both_writers`].
+    /// a rebalancing move, or by [`Self::keeps_both_writers`].
     fn invariant_one_desired_per_slot(&self, task: &Task, unstable: &dyn Fn(NodeId) -> bool) {
         if !is_desired(task) {
             return;
@@ -316,7 +311,10 @@ impl ReferenceState {
             .iter()
             .flatten()
             .any(|config| config.order == UpdateOrder::StartFirst);
-        if starts_first || self.is_any_spec_start_first(service) || keeps_both_writers(service) {
+        if starts_first
+            || self.is_any_spec_start_first(service)
+            || self.keeps_both_writers(service, task)
+        {
             return;
         }
         let same = |other: &&Arc<Task>| {
@@ -334,6 +332,30 @@ impl ReferenceState {
                 format_task(task),
                 format_task(other)
             );
+        }
+    }
+
+    /// A merge keeps the tasks on two copies only if no disk shows which is newer, and then holds the
+    /// service.
+    pub(super) fn keeps_both_writers(&self, service: &Service, task: &Task) -> bool {
+        volumes_of(task).any(|name| self.unordered.contains(&name))
+            && hold_reason(service).is_some()
+    }
+
+    fn invariant_only_the_user_starts_a_stopped_service(
+        &mut self,
+        service: &Service,
+        request: RequestId,
+    ) {
+        if !service.spec.stopped {
+            let is_allowed = !self.stopped.remove(&service.id) || request != INTERNAL_REQUEST;
+            assert!(
+                is_allowed,
+                "invariant_only_the_user_starts_a_stopped_service: {}",
+                service.spec.name
+            );
+        } else if request != INTERNAL_REQUEST && self.last.0 > self.forked_at {
+            self.stopped.insert(service.id);
         }
     }
 
@@ -424,10 +446,4 @@ pub(crate) fn slot_key(service: &Service, task: &Task) -> (ServiceId, u64, Optio
         Mode::Replicated { .. } | Mode::ReplicatedJob { .. } => (service.id, task.slot, None),
         Mode::Global | Mode::GlobalJob => (service.id, 0, task.node),
     }
-}
-
-/// A stale store that cannot order two copies of a volume keeps both tasks, and reports it.
-/// `data_history` checks that it stops the older one otherwise.
-pub(super) fn keeps_both_writers(service: &Service) -> bool {
-    hold_reason(service).is_some_and(|it| it.contains("is in use on both"))
 }

@@ -8,7 +8,7 @@ use skep::logic::restore::hold_reason;
 use skep::model::service::{OnDisconnect, UpdateOrder};
 use skep::model::task::{Address, Task, TaskState};
 
-use super::reference::{keeps_both_writers, slot_key};
+use super::reference::slot_key;
 use super::volumes::volume_of;
 use super::{STABLE_AFTER, World};
 
@@ -107,7 +107,7 @@ impl World {
             let has_other_mode =
                 hold_reason(service).is_some() && service.spec.mode.is_global() && task.slot > 0;
             let may_overlap = starts_first && task.spec.on_disconnect != OnDisconnect::Stop;
-            if may_overlap || keeps_both_writers(service) || has_other_mode {
+            if may_overlap || self.reference.keeps_both_writers(service, task) || has_other_mode {
                 continue;
             }
             let (service, slot, node) = slot_key(service, task);

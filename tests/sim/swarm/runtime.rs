@@ -12,6 +12,7 @@ use skep::logic::worker::io::{
 };
 use skep::model::protocol::delivery::Contents;
 use skep::model::task::Task;
+use skep::model::volume_copy::Mismatch;
 
 use super::volume_disk::VolumeDisk;
 use super::volumes::volumes_of;
@@ -62,10 +63,9 @@ pub(crate) struct SimRuntime {
     last_pid: u32,
 }
 
-fn check_claim(volumes: &mut VolumeDisk, task: &Task) -> Result<(), String> {
-    volumes_of(task).try_for_each(|name| {
-        volumes.check_claim(&name).map_err(|mismatch| mismatch.explain(&name, "this-node"))
-    })
+fn check_claim(volumes: &mut VolumeDisk, task: &Task) -> Result<(), (String, Mismatch)> {
+    volumes_of(task)
+        .try_for_each(|name| volumes.check_claim(&name).map_err(|mismatch| (name, mismatch)))
 }
 
 impl SimRuntime {
@@ -151,8 +151,8 @@ impl SimRuntime {
         }
         let is_running = matches!(dir.container, Container::Running { .. });
         assert!(!is_running, "invariant_running_container_not_recreated: {id}");
-        if let Err(err) = check_claim(&mut self.volumes, &dir.record.task) {
-            return Outcome::AwaitsData { err };
+        if let Err((name, mismatch)) = check_claim(&mut self.volumes, &dir.record.task) {
+            return Outcome::AwaitsData { name, mismatch };
         }
         dir.container = Container::Created;
         dir.network = true;
@@ -168,7 +168,8 @@ impl SimRuntime {
             let err = "starting container failed: exec: \"/nope\"".to_owned();
             return (Outcome::Failed { err, temporary: false, starting: true }, None);
         }
-        if let Err(err) = check_claim(&mut self.volumes, &dir.record.task) {
+        if let Err((name, mismatch)) = check_claim(&mut self.volumes, &dir.record.task) {
+            let err = mismatch.explain(&name, "this-node");
             return (Outcome::Failed { err, temporary: false, starting: true }, None);
         }
         self.last_pid += 1;

@@ -49,12 +49,12 @@ impl World {
         let dir = &self.machines[machine].runtime.task_dirs[&task];
         let (definition, serial) = (definition_of(&dir.record.task.spec), self.next_serial());
         let volumes = &mut self.machines[machine].runtime.volumes;
-        if let Outcome::AwaitsData { err } = outcome {
+        if let Outcome::AwaitsData { .. } = outcome {
             // A slow prepare can outlast its task, and the next promotion.
             let is_stopped = self.reference.store.task(task).is_none_or(|it| !it.should_run());
             assert!(
                 self.scenario.accidents || is_stopped,
-                "invariant_a_healthy_cluster_has_its_data: {err}"
+                "invariant_a_healthy_cluster_has_its_data: {outcome:?}"
             );
             self.count("prepares without the claimed copy");
         } else if let Outcome::Prepared { .. } = outcome {

@@ -12,7 +12,7 @@ use crate::api::respond::Reply;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, View};
-use crate::model::restore::HELD_PREFIX;
+use crate::logic::restore::hold_reason;
 use crate::model::service::{Mode, Service};
 use crate::model::task::Task;
 
@@ -35,7 +35,7 @@ pub(super) fn service_to_update<'a>(
     };
     let service = view.services.iter().find(|it| needs_update && it.id == task.service)?;
     // An update would confirm the stored definition of a held service.
-    let is_held = service.update_status.iter().any(|it| it.message.starts_with(HELD_PREFIX));
+    let is_held = hold_reason(service).is_some();
     // An update would also resume a failed one, and so replace a working definition.
     let would_change =
         task.has_running_container() && task.is_outdated(service) && !task.awaits_restart(service);

@@ -14,7 +14,7 @@ pub(super) fn paragraphs(status: &RestoreStatus) -> Vec<String> {
         "The manager waits up to 2 minutes for them before it replaces any task. Remove a node \
          that is gone with 'skep node rm ID'."
     };
-    let sections: [(&str, Vec<String>, &str); 4] = [
+    let sections: [(&str, Vec<String>, &str); 5] = [
         ("These workers have not reconnected:", missing(false), workers),
         (
             "These former managers have not reconnected:",
@@ -27,6 +27,11 @@ pub(super) fn paragraphs(status: &RestoreStatus) -> Vec<String> {
             held,
             "Deploy or update each with its current definition. 'skep service update --force NAME' \
              applies the definition that 'skep service inspect NAME' shows.",
+        ),
+        (
+            "These services wait for their data:",
+            status.waiting.clone(),
+            "'skep help backup' explains how to bring it back.",
         ),
         (
             "These containers conflicted with the managers' state and were stopped:",

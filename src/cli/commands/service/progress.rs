@@ -108,9 +108,7 @@ fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError
 
 /// The task whose failure paused the service's update or rolled it back.
 pub(crate) fn failed_task(client: &Client, service: &Service) -> Option<Task> {
-    let (_, rest) = service.update_status.as_ref()?.message.split_once(" of task ")?;
-    let id = rest.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
-    NameResolver::new(client, false).find_task(id)
+    NameResolver::new(client, false).find_task(service.failed_task()?)
 }
 
 /// The lines currently on screen.

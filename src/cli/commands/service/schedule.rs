@@ -13,7 +13,6 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::age::{now_micros, parse_micros};
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
-use crate::model::restore::HELD_PREFIX;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -37,7 +36,7 @@ pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn refusal(service: &Service) -> Option<&'static str> {
-    let is_held = service.update_status.iter().any(|it| it.message.starts_with(HELD_PREFIX));
+    let is_held = service.is_held();
     let total = service.spec.mode.replicated_job.as_ref().and_then(|it| it.total_completions);
     match service.job_status {
         None => Some("it is not a job; restart it with 'skep service update --force'"),

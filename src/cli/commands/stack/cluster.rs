@@ -13,7 +13,6 @@ use crate::model::engine::restore::RestoreStatus;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList, DataStatus};
-use crate::model::restore::HELD_PREFIX;
 
 /// The state against which a deploy is planned.
 #[derive(Debug, Default)]
@@ -113,11 +112,6 @@ impl Cluster {
 /// The stack that an object belongs to.
 pub(super) fn stack_of(labels: &Labels) -> Option<&str> {
     labels.get(LABEL_NAMESPACE).map(String::as_str)
-}
-
-/// Whether a restore has left the service with a definition that may be older than its data.
-pub(super) fn is_held(service: &Service) -> bool {
-    service.update_status.as_ref().is_some_and(|it| it.message.starts_with(HELD_PREFIX))
 }
 
 /// The filter value that selects the objects of a stack.

@@ -33,13 +33,13 @@ pub(super) fn add(
         }
         let Some(current) = &service.current else { continue };
         // A write would confirm the stored definition of a held service.
-        if options.keep_definitions && !super::cluster::is_held(current) {
+        if options.keep_definitions && !current.is_held() {
             spec.clone_from(&current.spec);
             spec.stopped &= options.no_start;
         }
         // A restart would run the job outside its schedule.
         if !spec.schedule.is_empty() {
-            service.retry = super::cluster::is_held(current);
+            service.retry = current.is_held();
             continue;
         }
         let [old, new] = [&current.spec, spec].map(|it| it.labels.get(LABEL_DEPENDENCIES));

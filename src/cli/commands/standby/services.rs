@@ -16,7 +16,6 @@ use crate::model::engine::service::Service;
 use crate::model::engine::standby::Standby;
 use crate::model::engine::task::Task;
 use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::restore::HELD_PREFIX;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,8 +33,7 @@ pub(super) fn wait_for_start(
     services.sort();
     services.dedup();
     for service in services {
-        let status = ctx.client.get::<Service>(&format!("/services/{service}"))?.update_status;
-        if status.is_some_and(|it| it.message.starts_with(HELD_PREFIX)) {
+        if ctx.client.get::<Service>(&format!("/services/{service}"))?.is_held() {
             return Err(plain(format!(
                 "service {service} is held since the swarm was restored: deploy or update it to start it"
             )));

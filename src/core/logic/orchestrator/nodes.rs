@@ -45,12 +45,6 @@ use crate::model::task::{Task, TaskState, TaskStatus};
 /// `dispatcher` defaultNodeDownPeriod).
 pub(crate) const ORPHAN_AFTER: Span = Span::from_secs(24 * 3_600);
 
-/// Status message of a task whose node no longer meets its requirements.
-const MESSAGE_UNFIT: &str = "task rejected by constraint enforcer";
-
-/// The matching status error.
-const ERR_UNFIT: &str = "assigned node no longer meets constraints";
-
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Eviction {
@@ -120,8 +114,7 @@ pub(super) fn evict(
                     let delay = tx.service().spec.task.restart.delay;
                     // It runs until its worker has stopped it.
                     if let Some(task) = tx.edit(*id) {
-                        MESSAGE_UNFIT.clone_into(&mut task.status.message);
-                        ERR_UNFIT.clone_into(&mut task.status.err);
+                        task.status.mark_unfit();
                     }
                     tx.set_desired(*id, TaskState::Shutdown);
                     successor_delay = Some(delay);
@@ -210,18 +203,18 @@ fn has_capacity(tx: &Transaction<'_>, node: &Arc<Node>, task: &Task) -> bool {
 /// Maps the final status that a worker reported to the stored one: a task evicted from an
 /// unsuitable node becomes `Rejected`.
 #[must_use]
-pub(crate) fn final_status(task: &Task, reported: TaskStatus) -> TaskStatus {
-    if reported.state != TaskState::Shutdown || task.status.err != ERR_UNFIT {
-        return reported;
+pub(crate) fn final_status(task: &Task, mut reported: TaskStatus) -> TaskStatus {
+    if reported.state == TaskState::Shutdown && task.status.is_unfit() {
+        reported.state = TaskState::Rejected;
+        reported.mark_unfit();
     }
-    let (message, err) = (MESSAGE_UNFIT.to_owned(), ERR_UNFIT.to_owned());
-    TaskStatus { state: TaskState::Rejected, message, err, ..reported }
+    reported
 }
 
 /// Whether the task was evicted from an unsuitable node. Like a drain, this is not a failure of the
 /// task.
 pub(super) fn was_unfit(task: &Task) -> bool {
-    task.status.state == TaskState::Rejected && task.status.err == ERR_UNFIT
+    task.status.state == TaskState::Rejected && task.status.is_unfit()
 }
 
 /// Creates a successor for an evicted task, unless its slot already has one.

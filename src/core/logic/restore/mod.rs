@@ -39,7 +39,7 @@ use crate::base::id::{NodeId, ResourceId};
 use crate::base::time::{Span, Wall};
 use crate::logic::codec::{self, CodecError};
 use crate::logic::data::VolumeRecord;
-use crate::logic::data::copy_problem;
+use crate::logic::data::{copy_problem, local_data};
 use crate::logic::mesh::MeshRecord;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::store::{INTERNAL_REQUEST, Store};
@@ -55,10 +55,10 @@ use crate::model::node::{Availability, Node, NodeDescription, Role};
 use crate::model::object::{Meta, Object};
 use crate::model::protocol::peer::ManagerAddress;
 use crate::model::resource::Resource;
-use crate::model::restore::HELD_PREFIX;
 use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
 use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
 use crate::model::standby::ReportedCopy;
+use crate::model::status::Hold;
 use crate::model::task::Task;
 use crate::model::volume;
 use crate::model::volume_move::{self, Phase, VolumeMove};
@@ -270,9 +270,9 @@ pub(crate) fn missing_managers(store: &Store) -> Vec<ManagerAddress> {
 
 /// Why a service is held, if it is.
 #[must_use]
-pub fn hold_reason(service: &Service) -> Option<&str> {
+pub fn hold_reason(service: &Service) -> Option<Hold> {
     let status = service.update_status.as_ref().filter(|it| it.state == UpdateState::Paused)?;
-    status.message.strip_prefix(HELD_PREFIX)
+    Hold::decode(&status.message)
 }
 
 /// Whether a service was rebuilt from its tasks, and the user has not updated it since.
@@ -293,15 +293,33 @@ pub(crate) fn authorized_spec<'a>(store: &'a Store, task: &'a Task) -> Option<&'
         .then_some(&spec.container)
 }
 
+/// Why the service cannot use the data that it has claimed, with the remedies.
+fn data_problems(store: &Store, service: &Service) -> BTreeSet<String> {
+    let tasks = store.tasks_of_service(service.id).filter(|task| task.is_active());
+    let mounted = tasks.flat_map(|task| local_data(&service.spec, task)).map(|data| data.name);
+    let problem = |name: String| {
+        let record = store.volume(&name);
+        let claim = record.claim_of(service.spec.name.as_str()).or(record.claims.first())?;
+        match store.node(claim.node) {
+            Some(node) => copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref)),
+            None => Some(format!(
+                "{} is on {}, which was removed: once a node has the data, run 'skep volume release \
+                 --to NODE {name}'",
+                volume::describe(&name),
+                claim.node_name
+            )),
+        }
+    };
+    // The lost definition of a held service may mount other data than the stored one.
+    let claimed = store.volumes().filter(|(_, record)| {
+        hold_reason(service).is_some() && record.claim_of(service.spec.name.as_str()).is_some()
+    });
+    mounted.chain(claimed.map(|(name, _)| name)).filter_map(problem).collect()
+}
+
 /// What the user should resolve before ending the hold of a service.
 fn warnings(store: &Store, service: &Service) -> BTreeSet<String> {
-    let mut warnings = BTreeSet::new();
-    for (name, record) in store.volumes() {
-        let claims = record.claims.iter().filter(|it| it.service == service.spec.name.as_str());
-        for node in claims.filter_map(|claim| store.node(claim.node)) {
-            warnings.extend(copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref)));
-        }
-    }
+    let mut warnings = data_problems(store, service);
     let active = store.tasks_of_service(service.id).filter(|it| it.is_active());
     let nodes = active.filter_map(|task| store.node(task.node?));
     for node in nodes.filter(|it| it.spec.availability == Availability::Drain) {
@@ -332,10 +350,16 @@ pub fn status(store: &Store) -> Option<RestoreStatus> {
         }
     });
     let held = store.services().filter_map(|service| {
-        let mut reason = hold_reason(service)?.to_owned();
+        let mut reason = hold_reason(service)?.to_string();
         reason.extend(warnings(store, service).iter().map(|it| format!("; {it}")));
         Some(HeldService { name: service.spec.name.to_string(), reason })
     });
-    let (missing, held) = (missing.collect(), held.collect());
-    Some(RestoreStatus { settled: record.settled, missing, held, stopped: record.stopped })
+    let others = store.services().filter(|service| hold_reason(service).is_none());
+    let waiting = others.flat_map(|service| {
+        data_problems(store, service)
+            .into_iter()
+            .map(|problem| format!("{}: {problem}", service.spec.name))
+    });
+    let (missing, held, waiting) = (missing.collect(), held.collect(), waiting.collect());
+    Some(RestoreStatus { settled: record.settled, missing, held, waiting, stopped: record.stopped })
 }

@@ -17,8 +17,8 @@ use crate::logic::manager::io::Fence;
 use crate::logic::template;
 use crate::model::network::Network;
 use crate::model::resource::Generic;
+use crate::model::status::Wait;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 impl Worker {
     /// Issues each task's next action. Returns true if one could not be issued and another pass is
@@ -154,11 +154,12 @@ impl Worker {
                 task_machine.set_err(state, now.wall, "preparing", err);
                 task_machine.status.pid = 0;
             }
-            Outcome::AwaitsData { err } => {
+            Outcome::AwaitsData { name, mismatch } => {
+                let err = mismatch.explain(&name, &self.config.description.hostname);
                 task_machine.host = HostState::Partial;
                 task_machine.schedule_retry(now);
                 let state = task_machine.status.state.max(TaskState::Preparing);
-                task_machine.set_err(state, now.wall, MESSAGE_AWAITS_DATA, err);
+                task_machine.set_err(state, now.wall, Wait::Data { name, mismatch }.message(), err);
                 task_machine.status.pid = 0;
             }
             Outcome::Failed { err, temporary, starting } => {

@@ -12,7 +12,7 @@ use crate::logic::data::named_mounts;
 use crate::model::local_data::{overlaps, parse_volume_name};
 use crate::model::service::Mount;
 use crate::model::task::Task;
-use crate::model::volume_copy::{Claims, MESSAGE_AWAITS_DATA};
+use crate::model::volume_copy::Claims;
 
 #[derive(Debug)]
 pub(super) struct HostClaims {
@@ -65,7 +65,7 @@ impl HostClaims {
     /// Tasks that wait for their data try again at once.
     fn send(&self, tasks: &mut BTreeMap<TaskId, TaskMachine>, out: &mut Vec<Output>) {
         out.push(Output::Claims(self.sent.clone()));
-        let waiting = tasks.values_mut().filter(|it| it.status.message == MESSAGE_AWAITS_DATA);
+        let waiting = tasks.values_mut().filter(|it| it.status.awaits_data());
         waiting.for_each(|it| it.retry = None);
     }
 }

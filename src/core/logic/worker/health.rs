@@ -36,7 +36,7 @@ use super::task_machine::{HostState, TaskMachine};
 use crate::base::id::TaskId;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service;
-use crate::model::task::{MESSAGE_UNHEALTHY, TaskState};
+use crate::model::task::TaskState;
 
 /// Docker's default probe interval and timeout.
 const INTERVAL: Span = Span::from_secs(30);
@@ -308,7 +308,7 @@ impl TaskMachine {
     fn report_health(&mut self) {
         let Some(health) = &self.health else { return };
         if self.is_unhealthy() && !self.status.is_unhealthy() {
-            MESSAGE_UNHEALTHY.clone_into(&mut self.status.message);
+            self.status.mark_unhealthy();
             self.port_err = std::mem::replace(&mut self.status.err, health.last_failure.clone());
         } else if health.is_healthy() && self.status.is_unhealthy() {
             "started".clone_into(&mut self.status.message);

@@ -22,7 +22,7 @@ use crate::model::protocol::delivery::{Content, Contents, TaskFile};
 use crate::model::protocol::route::{ListenKey, RouteError, RouteTable};
 use crate::model::service::ContainerSpec;
 use crate::model::task::Task;
-use crate::model::volume_copy::Claims;
+use crate::model::volume_copy::{Claims, Mismatch};
 
 /// An input to the worker.
 #[derive(Clone, Debug)]
@@ -106,10 +106,7 @@ pub enum Outcome {
     },
     /// The task cannot be prepared, because the node lacks its claimed data. The worker retries
     /// without a time limit.
-    AwaitsData {
-        /// The cause and the remedy, for the user.
-        err: String,
-    },
+    AwaitsData { name: String, mismatch: Mismatch },
     /// The action failed.
     Failed {
         /// The message for the user: operation, object and cause.

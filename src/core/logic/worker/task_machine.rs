@@ -12,7 +12,8 @@ use super::health::{Health, HealthCheck};
 use super::io::{Exit, RecoveredContainer, RecoveredTask};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service::RestartCondition;
-use crate::model::task::{Address, MESSAGE_PULLING, Task, TaskState, TaskStatus};
+use crate::model::status::Wait;
+use crate::model::task::{Address, Task, TaskState, TaskStatus};
 
 /// Initial delay before retrying a failed action; doubles up to [`RETRY_MAX`].
 pub(crate) const RETRY_MIN: Span = Span::from_secs(1);
@@ -434,7 +435,7 @@ impl TaskMachine {
     /// Sets the status message after which managers request the progress of the pull.
     pub(super) fn on_pulling(&mut self) {
         if self.status.state == TaskState::Preparing {
-            MESSAGE_PULLING.clone_into(&mut self.status.message);
+            Wait::Image.message().clone_into(&mut self.status.message);
         }
     }
 

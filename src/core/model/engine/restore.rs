@@ -20,6 +20,10 @@ engine! {
             /// The running tasks that could not be kept, with the reasons.
             stopped: Vec<String>,
         }
+        omit {
+            /// The services that are not held but wait for their data, with the remedies.
+            waiting: Vec<String>,
+        }
     }
 
     /// A node that has not reconnected since the restore.

@@ -5,7 +5,6 @@ use super::network::Network;
 use super::service::PortConfig;
 use super::{Driver, Labels, Version, engine};
 use crate::base::units::human_size_3;
-use crate::model::task::MESSAGE_PULLING;
 
 engine! {
     /// `GET /skep/tasks`: the tasks of the daemon's own node. Docker does not have it.
@@ -178,13 +177,6 @@ engine! {
     /// An architecture and operating system.
     Platform {
         omit { architecture: String, os: String = "OS" }
-    }
-}
-
-impl TaskStatus {
-    /// Whether the task waits for its node to pull the image.
-    pub fn is_pulling(&self) -> bool {
-        self.state == "preparing" && self.message.starts_with(MESSAGE_PULLING)
     }
 }
 

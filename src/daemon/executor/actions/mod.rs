@@ -256,8 +256,7 @@ impl ActionRunner {
                 return Ok(Some(Outcome::AwaitsMount { point, err: err.to_string() }));
             }
             if let Err(RuntimeError::WrongData { name, mismatch }) = &prepared_bundle {
-                let err = mismatch.explain(name, &self.description.hostname);
-                return Ok(Some(Outcome::AwaitsData { err }));
+                return Ok(Some(Outcome::AwaitsData { name: name.clone(), mismatch: *mismatch }));
             }
             prepared_bundle?;
             self.ensure_open()?;

@@ -6,7 +6,6 @@ use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::{Restart, Start};
 use crate::cli::client::{Client, Payload, retry_on_conflict};
 use crate::cli::commands::service::update;
-use crate::cli::commands::stack::cluster::is_held;
 use crate::cli::commands::stack::options::{DeployOptions, Goal};
 use crate::cli::commands::stack::plan::Plan;
 use crate::cli::commands::stack::progress::Snapshot;
@@ -160,7 +159,7 @@ fn startable<'a>(
 ) -> Result<Vec<&'a Service>, CliError> {
     let services: Vec<_> =
         project.services.iter().filter(|it| names.contains(&it.spec.name)).collect();
-    match services.iter().find(|it| is_held(it)) {
+    match services.iter().find(|it| it.is_held()) {
         Some(held) => Err(plain(format!(
             "service {} is held since the cluster was recovered: run 'skep compose up -d' with its \
              current file",

@@ -9,7 +9,6 @@ use crate::cli::output::age::parse_micros;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
-use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 /// A service with a longer restart delay than this default runs periodically, so it may exit.
 const RESTART_DELAY_NANOS: i64 = 5_000_000_000;
@@ -154,7 +153,7 @@ pub(in crate::cli::commands::stack) fn correct_states(tasks: &mut [Task], nodes:
                      --availability drain {host}'"
                 );
             }
-        } else if task.status.message != MESSAGE_AWAITS_DATA {
+        } else if !task.status.awaits_data() {
             continue;
         }
         "pending".clone_into(&mut task.status.state);

@@ -40,7 +40,7 @@ impl Harness {
 
     fn hold(&self) -> Option<String> {
         let service = self.manager.store().services().next().unwrap();
-        restore::hold_reason(service).map(str::to_owned)
+        restore::hold_reason(service).map(|it| it.to_string())
     }
 }
 

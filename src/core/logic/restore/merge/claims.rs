@@ -16,9 +16,10 @@ use crate::model::name::Name;
 use crate::model::node::Node;
 use crate::model::object::Object;
 use crate::model::service::ServiceSpec;
+use crate::model::status::{Hold, Wait};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume::{self, Claim, is_bind};
-use crate::model::volume_copy::{LEVEL, MESSAGE_AWAITS_DATA, Stamp};
+use crate::model::volume_copy::{LEVEL, Mismatch, Stamp};
 
 impl Merge {
     /// Records the generations that the node's copies got at a time that the store has lost. `known`
@@ -67,18 +68,18 @@ impl Merge {
             let data = volume::describe(&name);
             if !writers.is_empty() && !is_newer {
                 let reason = format!("{data} is in use on both {other} and {host}");
-                self.set_hold(task.service, Some(&reason));
+                self.set_hold(task.service, Some(Hold::TwoCopies(reason)));
                 continue;
             }
             if self.given_up.contains(&name) {
                 let reason = format!("{data} is newer on {host} than the chosen copy on {other}");
-                self.set_hold(task.service, Some(&reason));
+                self.set_hold(task.service, Some(Hold::TwoCopies(reason)));
             }
             let reason =
                 format!("{data} is on {host}, but an older copy on {other} was in use too");
             for writer in &writers {
-                self.set_hold(task.service, Some(&reason));
-                self.set_hold(writer.service, Some(&reason));
+                self.set_hold(task.service, Some(Hold::TwoCopies(reason.clone())));
+                self.set_hold(writer.service, Some(Hold::TwoCopies(reason.clone())));
                 self.stop_task(writer.id);
             }
             let replaced = record.copies.get(&old).copied().filter(|it| it.stamp.id != 0);
@@ -98,7 +99,7 @@ impl Merge {
                 None => record.reinstate(|id| id == old && !was_missing),
             }
             // A held service is not reconciled, so nothing else would record the copy.
-            let is_usable = stamp.id != 0 && !awaits(node, task, &name);
+            let is_usable = stamp.id != 0 && mismatch(node, task, &name).is_none();
             if self.level >= LEVEL && is_usable && !record.copies.contains_key(&node.id) {
                 record.issue_generation(node.id, stamp);
             }
@@ -113,7 +114,8 @@ impl Merge {
         let task = Task { service_name: service.spec.name.clone(), ..reported.clone() };
         for (index, name) in (0..).zip(claimed_data(&service.spec, &task)) {
             let mut record = self.store.volume(&name);
-            let (stamp, is_awaited) = (stamp_on(node, &name), awaits(node, &task, &name));
+            let (stamp, mismatch) = (stamp_on(node, &name), mismatch(node, &task, &name));
+            let is_awaited = mismatch.is_some();
             let is_remote = node.volume(&name).is_some_and(|it| !it.local);
             let is_claimed = record.is_claimed_on(node.id);
             if let Some(claim) =
@@ -139,9 +141,10 @@ impl Merge {
                 && record.is_claimed_on(node.id)
                 && !record.copies.contains_key(&node.id)
             {
-                if is_bind(&name) && stamp.generation == 0 {
+                // A missing bind source keeps its stamp.
+                if is_bind(&name) && stamp.generation == 0 && mismatch != Some(Mismatch::Outdated) {
                     record.require_path(node.id);
-                } else if is_awaited {
+                } else if is_awaited && !(is_bind(&name) && mismatch == Some(Mismatch::Missing)) {
                     // The store has lost the ID of the awaited copy. Any unused one takes its place.
                     let id = u64::try_from(unused_id % u128::from(u64::MAX)).map_or(1, |it| it + 1);
                     record.require_copy(node.id, Stamp { id, generation }, generation);
@@ -253,8 +256,8 @@ fn is_given_up(record: &VolumeRecord, claim: &Claim, stamp: Stamp) -> bool {
     (1..generation_of(record, claim)).contains(&stamp.generation)
 }
 
-/// Whether the task waits because the node's copy of this data is missing or outdated.
-fn awaits(node: &Node, task: &Task, name: &str) -> bool {
-    task.status.message == MESSAGE_AWAITS_DATA
-        && (node.lacks_volume(name) || task.status.err.contains(&format!("{name:?}")))
+/// Why the task waits for the node's copy of this data. Its status names only the first such copy.
+fn mismatch(node: &Node, task: &Task, name: &str) -> Option<Mismatch> {
+    let Wait::Data { name: first, mismatch } = task.status.wait()? else { return None };
+    node.lacks_volume(name).then_some(Mismatch::Missing).or((first == name).then_some(mismatch))
 }

@@ -19,6 +19,8 @@
 //! | A standby took over               | The claims follow, and their services are held           |
 //! | A node joined                     | It is added as a worker                                  |
 //!
+//! A service that the user has stopped since the store went back stays stopped.
+//!
 //! A task that conflicts with an object of the backup is not stored, so its node stops it. The
 //! record lists it for the user, and its service is held if it has local data.
 
@@ -28,7 +30,7 @@ mod standbys;
 use std::sync::Arc;
 
 use super::{
-    HELD_PREFIX, LocalState, REPORTED_VERSION, ReturningNode, apply, hold_reason, is_reconstructed,
+    FenceRecord, LocalState, REPORTED_VERSION, ReturningNode, apply, hold_reason, is_reconstructed,
 };
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, ResourceId, ServiceId};
@@ -46,8 +48,8 @@ use crate::model::restore::RestoreRecord;
 use crate::model::security::cluster_trust::{self, ClusterTrust};
 use crate::model::service::{
     EndpointSpec, JobStatus, Mode, OnDisconnect, Port, PublishMode, Service, ServiceSpec,
-    UpdateState, UpdateStatus,
 };
+use crate::model::status::Hold;
 use crate::model::task::{Address, Task, TaskState};
 use crate::model::volume::Claim;
 
@@ -57,16 +59,6 @@ const STOPPED_MAX: usize = 64;
 /// Nodes that other nodes report are added only while fewer than this many are pending.
 const PENDING_MAX: usize = 1_024;
 
-const CHANGED: &str = "its tasks are newer than the definition that the managers have";
-const CREATED: &str = "the managers have lost its definition, and rebuilt it from its tasks";
-const MOVED: &str = "it runs on a node that the managers have as drained";
-const STOPPED: &str =
-    "its task with local data has ended, so the data may be newer than its definition";
-const CONFLICT: &str = "its newer task with local data could not be kept";
-
-/// The value of [`STOPPED`] in earlier releases.
-const STOPPED_BEFORE: &str = "its task with a volume was stopped after the backup";
-
 /// Returns the objects to write, in order. The last is the record, which admits the node. Empty if
 /// the node needs no merge.
 #[must_use]
@@ -74,7 +66,11 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
     let record = super::read(store).filter(|_| super::needs_merge(store, node.id));
     let removed = removed_nodes(store);
     let Some(record) = record.filter(|_| !removed.contains(&node.id)) else { return Vec::new() };
+    // A leader notices an older store only when a node returns, and then writes a settled record.
+    let absent = FenceRecord::read(store).absent.remove(&node.id).filter(|_| record.settled);
+    let shared_before = absent.map_or(record.index, |fence| record.index.min(fence.index + 1));
     let mut merge = Merge {
+        shared_before,
         store: store.clone(),
         objects: Vec::new(),
         given_up: BTreeSet::new(),
@@ -124,6 +120,9 @@ struct Merge {
     /// The node's volumes that the user has released, although they are newer than the store knew.
     given_up: BTreeSet<String>,
     record: RestoreRecord,
+    /// The lost history also had the entries before this index. The user may have written later ones
+    /// after the store went back.
+    shared_before: u64,
     /// The feature level of the log.
     level: u32,
     now: Wall,
@@ -209,7 +208,7 @@ impl Merge {
         let is_placed = |it: &Arc<Task>| it.is_active() && it.is_assigned();
         let is_replaced = self.store.tasks_of_slot(task.service, task.slot).any(is_placed);
         if task.is_active() && is_stateful && !is_replaced && hold_reason(service).is_none() {
-            self.set_hold(task.service, Some(STOPPED));
+            self.set_hold(task.service, Some(Hold::TaskEnded));
         }
     }
 
@@ -256,7 +255,7 @@ impl Merge {
         let old = self.store.services().filter(is_old);
         let held = old.filter(|it| is_waiting(it) || is_due_with_other_definition(it));
         let held: Vec<_> = held.map(|it| it.id).collect();
-        held.into_iter().for_each(|id| self.set_hold(id, Some(STOPPED)));
+        held.into_iter().for_each(|id| self.set_hold(id, Some(Hold::TaskEnded)));
     }
 
     /// A task that has ended does not describe its job's schedule, so the job is not rebuilt.
@@ -274,7 +273,7 @@ impl Merge {
     fn hold_conflicting(&mut self, node: &Node, task: &Task) {
         let Some(service) = self.service_of(task) else { return };
         if !claimed_data(&service.spec, task).is_empty() {
-            self.set_hold(service.id, Some(CONFLICT));
+            self.set_hold(service.id, Some(Hold::TaskNotKept));
             self.move_claims(node, &Task { service: service.id, ..task.clone() }, &service.spec);
         }
     }
@@ -335,7 +334,10 @@ impl Merge {
             }
         }
         let service = match self.service_of(&task) {
-            Some(service) if service.spec.stopped && service.meta.version < self.record.index => {
+            Some(service)
+                if service.spec.stopped
+                    && known.as_ref().is_some_and(|it| it.meta.version < self.shared_before) =>
+            {
                 let mut started = Service::clone(&service);
                 started.spec.stopped = false;
                 self.put(Object::Service(Box::new(started.clone())));
@@ -352,7 +354,7 @@ impl Merge {
             Mode::Replicated { replicas } => replicas,
             Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => slots,
         };
-        let is_stopped = matches!(hold_reason(&service), Some(STOPPED | STOPPED_BEFORE));
+        let is_stopped = hold_reason(&service) == Some(Hold::TaskEnded);
         if is_reconstructed(&service) {
             let mut service = Service::clone(&service);
             service.spec.mode = mode_of(&task, slots);
@@ -364,9 +366,9 @@ impl Merge {
             || service.job.is_some_and(|job| job.iteration != task.job_iteration)
             || !satisfies_constraints(node, &service.spec.task.placement.constraints)
         {
-            self.set_hold(service.id, Some(CHANGED));
+            self.set_hold(service.id, Some(Hold::Changed));
         } else if node.spec.availability == Availability::Drain {
-            self.set_hold(service.id, Some(MOVED));
+            self.set_hold(service.id, Some(Hold::OnDrainedNode));
         } else if is_stopped && slots == replicas && !self.is_outranked(node, &task, &service.spec)
         {
             self.set_hold(service.id, None);
@@ -498,28 +500,18 @@ impl Merge {
             previous_spec: None,
             spec_version: REPORTED_VERSION,
             ports: task.ports.clone(),
-            update_status: Some(self.held_status(CREATED)),
+            update_status: Some(Hold::Rebuilt.encode(self.now)),
             job: mode.is_job().then_some(job),
             vips,
         })
     }
 
-    fn held_status(&self, reason: &str) -> UpdateStatus {
-        let message = format!("{HELD_PREFIX}{reason}");
-        UpdateStatus {
-            state: UpdateState::Paused,
-            started: Some(self.now),
-            completed: None,
-            message,
-        }
-    }
-
     /// Holds a service for a reason, or releases it.
-    fn set_hold(&mut self, id: ServiceId, reason: Option<&str>) {
+    fn set_hold(&mut self, id: ServiceId, reason: Option<Hold>) {
         let Some(old) = self.store.service(id).filter(|it| hold_reason(it) != reason) else {
             return;
         };
-        let update_status = reason.map(|reason| self.held_status(reason));
+        let update_status = reason.map(|reason| reason.encode(self.now));
         self.put(Object::Service(Box::new(Service { update_status, ..Service::clone(old) })));
     }
 

@@ -3,8 +3,8 @@
 //! After a takeover, the services wait for the node that took over, or for a promotion. The old
 //! node's return can hold them once more, so that the user has to deploy again.
 
+use super::Merge;
 use super::claims::stamp_on;
-use super::{Merge, STOPPED};
 use crate::base::id::{NodeId, ResourceId};
 use crate::logic::restore::{hold_reason, resource_object};
 use crate::model::local_data::overlaps;
@@ -14,6 +14,7 @@ use crate::model::object::Object;
 use crate::model::standby::{
     Copied, Freshness, LEVEL, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
 };
+use crate::model::status::Hold;
 use crate::model::volume::{self, NODE_VOLUMES_MAX, NodeVolume, is_bind};
 use crate::model::volume_copy::BIND_LEVEL;
 use crate::model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
@@ -132,7 +133,7 @@ impl Merge {
                 let service =
                     Name::new(&claim.service).ok().and_then(|it| self.store.service_named(&it));
                 if let Some(id) = service.filter(|it| hold_reason(it).is_none()).map(|it| it.id) {
-                    self.set_hold(id, Some(STOPPED));
+                    self.set_hold(id, Some(Hold::TaskEnded));
                 }
             }
             record.transfer(old, holder, &host);

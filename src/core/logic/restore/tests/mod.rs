@@ -1,16 +1,18 @@
 //! Tests of the rebuilt store, and of merges in each order in which nodes can return.
 
+mod data;
+
 use super::*;
 use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};
 use crate::logic::data::VolumeRecord;
 use crate::logic::fixture;
+use crate::model::status::Wait;
 use crate::model::task::{Address, TaskState};
 use crate::model::volume::{self, NodeVolume};
-use crate::model::volume_copy::{MESSAGE_AWAITS_DATA, Mismatch, Stamp};
+use crate::model::volume_copy::{Mismatch, Stamp};
 use crate::model::volume_move::{self, Phase, VolumeMove};
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
-const CHANGED: &str = "its tasks are newer than the definition that the managers have";
 const WEB: ServiceId = ServiceId::new(1);
 
 fn resource(id: u128, kind: &str, name: &str, payload: Vec<u8>) -> Object {
@@ -61,11 +63,11 @@ fn reconnect(store: &mut Store, id: u128, tasks: Vec<Task>) {
 }
 
 fn reconnect_with(store: &mut Store, id: u128, tasks: Vec<Task>, volume: Option<NodeVolume>) {
-    let volumes = Some(volume.into_iter().collect());
+    let (binds, volumes) = volume.into_iter().partition(|it| volume::is_bind(&it.name));
     let node = ReturningNode {
         id: NodeId::new(id),
         address: format!("10.1.0.{id}:2377"),
-        description: NodeDescription { volumes, ..NodeDescription::default() },
+        description: NodeDescription { binds, volumes: Some(volumes), ..<_>::default() },
         state: Some(LocalState { tasks, ..LocalState::default() }),
         fence: Fence::default(),
     };
@@ -85,7 +87,7 @@ fn active(store: &Store) -> Vec<TaskId> {
     store.tasks().filter(|it| it.is_active()).map(|it| it.id).collect()
 }
 
-fn hold(store: &Store) -> Option<&str> {
+fn hold(store: &Store) -> Option<Hold> {
     hold_reason(store.service(WEB).unwrap())
 }
 
@@ -137,7 +139,7 @@ fn unknown_task(name: &str, waits: Option<Mismatch>) -> Task {
     let mut task = Task { service, service_name, addresses: Vec::new(), ..task(12, 3) };
     task.spec.container.mounts = vec![fixture::volume(name, &[])];
     if let Some(mismatch) = waits {
-        task.status.message = MESSAGE_AWAITS_DATA.to_owned();
+        task.status.message = Wait::Data { name: name.to_owned(), mismatch }.message().to_owned();
         task.status.err = mismatch.explain(name, "three");
     }
     task
@@ -190,7 +192,7 @@ fn a_volume_that_is_gone_is_marked_and_reported_whatever_else_holds_the_service(
         let record = store.volume("data");
         assert!(record.is_missing(&record.claims[0]), "{order:?}");
         let reason = status(&store).unwrap().held.remove(0).reason;
-        assert!(reason.starts_with(CHANGED), "{reason}");
+        assert!(reason.starts_with(&Hold::Changed.to_string()), "{reason}");
         assert!(reason.contains("; volume \"data\" is no longer on"), "{reason}");
     }
 }
@@ -370,7 +372,7 @@ fn a_reported_spec_gives_access_to_no_secret() {
     };
     reconnect(&mut store, 2, vec![updated, created]);
     assert_eq!(active(&store), [11, 12].map(TaskId::new));
-    assert_eq!(hold(&store), Some(CHANGED));
+    assert_eq!(hold(&store), Some(Hold::Changed));
     assert!(store.service(WEB).unwrap().spec.task.container.secrets.is_empty());
     for task in store.tasks().filter(|it| it.is_active()) {
         assert_eq!(task.spec.container.secrets[0].id, SecretId::new(1));

@@ -1,0 +1,88 @@
+//! Tests that cover volumes and bind sources alike, and what the user does before a node returns.
+
+use super::*;
+use crate::model::local_data::DataLabels;
+use crate::model::object::ObjectId;
+use crate::model::service::{Mount, MountKind};
+
+const NAMES: [&str; 2] = ["db", "/srv/db"];
+
+/// A running task of `web` that writes to this volume or bind source.
+fn writer(id: u128, node: u128, name: &str) -> Task {
+    let kind = MountKind::Bind {
+        source: name.to_owned(),
+        propagation: <_>::default(),
+        non_recursive: false,
+    };
+    let bind = volume::is_bind(name).then(|| Mount::new("/d".to_owned(), false, kind));
+    let mut task = Task { addresses: Vec::new(), ..task(id, node) };
+    task.spec.container.mounts = vec![bind.unwrap_or_else(|| fixture::volume(name, &[]))];
+    task
+}
+
+/// Restores a backup in which task 10 writes to generation 2 of the data, on node 2.
+fn restored_with(name: &str) -> Store {
+    let mut service = Service { spec_version: 7, ..fixture::service(1, "web") };
+    service.spec.task = writer(10, 2, name).spec;
+    DataLabels { binds: vec![NAMES[1].into()], ..<_>::default() }.write(&mut service.spec.labels);
+    let mut record = VolumeRecord::default();
+    record.claim("web", &fixture::node(2), None);
+    record.require_copy(NodeId::new(2), Stamp { id: 7, generation: 2 }, 2);
+    record.set_written(volume::is_bind(name));
+    restored(vec![
+        Object::Service(Box::new(service)),
+        Object::Task(Box::new(writer(10, 2, name))),
+        resource(2, volume::RESOURCE_KIND, name, record.encode().unwrap()),
+    ])
+}
+
+#[test]
+fn only_a_bind_source_that_is_known_to_be_older_is_set_aside() {
+    for (generation, holder, is_set_aside) in [(1, 2, false), (2, 3, false), (3, 3, true)] {
+        let (name, mut store) = (NAMES[1], restored_with(NAMES[1]));
+        reconnect_with(&mut store, 3, vec![writer(11, 3, name)], Some(copy(name, 8, generation)));
+        let record = store.volume(name);
+        assert!(record.is_claimed_on(NodeId::new(holder)), "{generation}");
+        assert_eq!(record.superseded.contains(&NodeId::new(2)), is_set_aside, "{generation}");
+    }
+}
+
+#[test]
+fn the_status_lists_a_service_whose_data_was_on_a_removed_node() {
+    for name in NAMES {
+        let mut store = restored_with(name);
+        assert!(status(&store).unwrap().waiting.is_empty());
+        let changes = vec![Change::Remove(ObjectId::Node(NodeId::new(2)))];
+        let entry =
+            Entry { request: INTERNAL_REQUEST, time: NOW, preconditions: Vec::new(), changes };
+        store.apply(store.index() + 1, &entry);
+        let (waiting, remedy) = (status(&store).unwrap().waiting, format!("--to NODE {name}'"));
+        assert!(
+            matches!(&waiting[..], [it] if it.starts_with("web: ") && it.ends_with(&remedy)),
+            "{waiting:?}"
+        );
+    }
+}
+
+/// Records that the leader has only now noticed that the store went back to `index`.
+fn detect_older_store(store: &mut Store, index: u64) {
+    let record = RestoreRecord { index: store.index() + 1, settled: true, ..read(store).unwrap() };
+    let absent = [(NodeId::new(3), Fence { index, ..<_>::default() })].into();
+    let fences = FenceRecord { absent, term_offset: 0 }.to_object(store, ResourceId::new(50));
+    let record = to_object(store, &record, ResourceId::new(51));
+    apply(store, vec![fences.unwrap(), record.unwrap()], NOW);
+}
+
+#[test]
+fn a_service_stays_stopped_if_the_user_stopped_it_after_the_store_went_back() {
+    for is_later in [false, true] {
+        let mut store = restored_with("db");
+        let mut service = Service::clone(store.service(WEB).unwrap());
+        service.spec.stopped = true;
+        apply(&mut store, vec![Object::Service(Box::new(service))], NOW);
+        let index = store.index() - u64::from(is_later);
+        detect_older_store(&mut store, index);
+        reconnect(&mut store, 3, vec![writer(11, 3, "db")]);
+        assert_eq!(store.service(WEB).unwrap().spec.stopped, is_later);
+    }
+}

@@ -1,0 +1,248 @@
+//! Why a service is held or a task waits, and the only code that reads this from status messages.
+//!
+//! Released managers, workers and CLIs exchange and store these states as Docker's status messages,
+//! and task records on disk have no other field for them. The texts in this file and the causes in
+//! [`Mismatch::explain`] are therefore a frozen encoding, which the tests pin. All other code uses
+//! the types.
+
+use std::fmt;
+
+use super::engine;
+use super::service::{UpdateState, UpdateStatus};
+use super::task::{TaskState, TaskStatus};
+use super::volume_copy::Mismatch;
+use crate::base::time::Wall;
+
+const HELD: &str = "held after a restore: ";
+const AWAITS_IMAGE: &str = "pulling the image";
+const AWAITS_DATA: &str = "waiting for its data";
+const UNHEALTHY: &str = "unhealthy";
+const UNFIT: &str = "assigned node no longer meets constraints";
+
+/// Why an older store no longer describes a service. Any update of the service ends the hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Hold {
+    Changed,
+    Rebuilt,
+    OnDrainedNode,
+    /// The only hold that ends by itself, when a node reports an unchanged successor of the task.
+    TaskEnded,
+    TaskNotKept,
+    /// Two nodes have a copy of the service's data. The text names them, and is only displayed.
+    TwoCopies(String),
+}
+
+impl Hold {
+    fn text(&self) -> &str {
+        match self {
+            Self::Changed => "its tasks are newer than the definition that the managers have",
+            Self::Rebuilt => "the managers have lost its definition, and rebuilt it from its tasks",
+            Self::OnDrainedNode => "it runs on a node that the managers have as drained",
+            Self::TaskEnded => {
+                "its task with local data has ended, so the data may be newer than its definition"
+            }
+            Self::TaskNotKept => "its newer task with local data could not be kept",
+            Self::TwoCopies(text) => text,
+        }
+    }
+
+    #[must_use]
+    pub fn encode(&self, now: Wall) -> UpdateStatus {
+        let message = format!("{HELD}{self}");
+        UpdateStatus { state: UpdateState::Paused, started: Some(now), completed: None, message }
+    }
+
+    pub(crate) fn decode(message: &str) -> Option<Self> {
+        let text = message.strip_prefix(HELD)?;
+        if text == "its task with a volume was stopped after the backup" {
+            return Some(Self::TaskEnded);
+        }
+        let fixed =
+            [Self::Changed, Self::Rebuilt, Self::OnDrainedNode, Self::TaskEnded, Self::TaskNotKept];
+        fixed
+            .into_iter()
+            .find(|hold| hold.text() == text)
+            .or_else(|| Some(Self::TwoCopies(text.to_owned())))
+    }
+}
+
+impl fmt::Display for Hold {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.text())
+    }
+}
+
+/// What a task's node needs before it starts the task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wait {
+    Image,
+    /// The claimed copy of a volume or bind source. `name` is empty if the status was truncated.
+    Data {
+        name: String,
+        mismatch: Mismatch,
+    },
+}
+
+impl Wait {
+    /// The status message. For data, the status error must be [`Mismatch::explain`].
+    #[must_use]
+    pub const fn message(&self) -> &'static str {
+        match self {
+            Self::Image => AWAITS_IMAGE,
+            Self::Data { .. } => AWAITS_DATA,
+        }
+    }
+
+    fn decode(message: &str, err: &str) -> Option<Self> {
+        if message != AWAITS_DATA {
+            // The API appends the progress of the pull.
+            return message.starts_with(AWAITS_IMAGE).then_some(Self::Image);
+        }
+        let (name, cause) = unquote(err).unwrap_or_default();
+        let mismatch = match cause {
+            _ if cause.starts_with(" is no longer on ") => Mismatch::Missing,
+            _ if cause.starts_with(" has a standby ") => Mismatch::Unconfirmed,
+            _ => Mismatch::Outdated,
+        };
+        Some(Self::Data { name, mismatch })
+    }
+}
+
+/// The first string that `{:?}` has written into a text, and the text after it.
+fn unquote(text: &str) -> Option<(String, &str)> {
+    let (mut name, mut chars) = (String::new(), text.split_once('"')?.1.chars());
+    loop {
+        let next = match chars.next()? {
+            '"' => return Some((name, chars.as_str())),
+            '\\' => match chars.next()? {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                'u' => {
+                    let digits: String = chars.by_ref().skip(1).take_while(|c| *c != '}').collect();
+                    char::from_u32(u32::from_str_radix(&digits, 16).ok()?)?
+                }
+                escaped => escaped,
+            },
+            plain => plain,
+        };
+        name.push(next);
+    }
+}
+
+impl TaskStatus {
+    #[must_use]
+    pub fn wait(&self) -> Option<Wait> {
+        Wait::decode(&self.message, &self.err)
+    }
+
+    /// Whether the node does not start the task, because its data is not there.
+    #[must_use]
+    pub fn awaits_data(&self) -> bool {
+        self.message == AWAITS_DATA
+    }
+
+    /// Whether the task keeps running although its health check fails. `err` has the cause.
+    #[must_use]
+    pub fn is_unhealthy(&self) -> bool {
+        self.state == TaskState::Running && self.message == UNHEALTHY
+    }
+
+    pub(crate) fn mark_unhealthy(&mut self) {
+        UNHEALTHY.clone_into(&mut self.message);
+    }
+
+    /// Whether the task was evicted because its node no longer meets its requirements.
+    pub(crate) fn is_unfit(&self) -> bool {
+        self.err == UNFIT
+    }
+
+    pub(crate) fn mark_unfit(&mut self) {
+        (self.message, self.err) = ("task rejected by constraint enforcer".into(), UNFIT.into());
+    }
+}
+
+impl engine::task::TaskStatus {
+    /// Whether the task waits for its node to pull the image.
+    #[must_use]
+    pub fn is_pulling(&self) -> bool {
+        self.state == "preparing" && Wait::decode(&self.message, &self.err) == Some(Wait::Image)
+    }
+
+    /// As [`TaskStatus::awaits_data`].
+    #[must_use]
+    pub fn awaits_data(&self) -> bool {
+        self.message == AWAITS_DATA
+    }
+}
+
+impl engine::service::Service {
+    /// Whether a restore has left the service with a definition that may be older than its data.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.update_status.iter().any(|status| Hold::decode(&status.message).is_some())
+    }
+
+    /// The ID of the task whose failure paused the update or rolled it back, from Docker's message.
+    #[must_use]
+    pub fn failed_task(&self) -> Option<&str> {
+        let (_, rest) = self.update_status.as_ref()?.message.split_once(" of task ")?;
+        rest.split(|c: char| !c.is_ascii_alphanumeric()).next()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holds_keep_their_released_encoding() {
+        let ended = "held after a restore: its task with local data has ended, so the data may be \
+                     newer than its definition";
+        assert_eq!(Hold::TaskEnded.encode(Wall(0)).message, ended);
+        let earlier = "held after a restore: its task with a volume was stopped after the backup";
+        assert_eq!([ended, earlier].map(Hold::decode), [const { Some(Hold::TaskEnded) }; 2]);
+        let two = Hold::TwoCopies("two copies".to_owned());
+        for hold in [Hold::Changed, Hold::Rebuilt, Hold::OnDrainedNode, Hold::TaskNotKept, two] {
+            assert_eq!(Hold::decode(&hold.encode(Wall(0)).message), Some(hold));
+        }
+        assert_eq!(Hold::decode("update paused"), None);
+    }
+
+    #[test]
+    fn task_states_keep_their_released_encoding() {
+        let status = |message: &str, err: &str| TaskStatus {
+            state: TaskState::Running,
+            message: message.to_owned(),
+            err: err.to_owned(),
+            ..crate::model::fixture::task().status
+        };
+        for (err, name, mismatch) in [
+            ("bind source \"/a\" is no longer on pi2: bring it back", "/a", Mismatch::Missing),
+            ("volume \"db\" is no longer on pi2: import a backup", "db", Mismatch::Missing),
+            ("\"db\" has a standby that may have taken over", "db", Mismatch::Unconfirmed),
+            ("volume \"db\" on pi2 is not the copy that was last in use", "db", Mismatch::Outdated),
+            ("bind source \"/trunc", "", Mismatch::Outdated),
+        ] {
+            let wait = Wait::Data { name: name.to_owned(), mismatch };
+            assert_eq!(status("waiting for its data", err).wait(), Some(wait));
+        }
+        assert_eq!(status("pulling the image", "").wait(), Some(Wait::Image));
+        assert_eq!(status("preparing", "volume \"db\" is no longer on pi2").wait(), None);
+        assert!(status("unhealthy", "").is_unhealthy());
+        assert!(status("", "assigned node no longer meets constraints").is_unfit());
+    }
+
+    #[test]
+    fn a_wait_decodes_with_any_name() {
+        for name in ["db", "/a\" is no longer on \\", "/it's\t\r\n\u{7f}/a\u{308}ä"] {
+            for mismatch in [Mismatch::Missing, Mismatch::Outdated, Mismatch::Unconfirmed] {
+                let wait = Wait::Data { name: name.to_owned(), mismatch };
+                assert_eq!(
+                    Wait::decode(wait.message(), &mismatch.explain(name, "pi2")),
+                    Some(wait)
+                );
+            }
+        }
+    }
+}
