@@ -11,6 +11,7 @@ use crate::logic::manager::io::{Command, CommandError, View};
 use crate::logic::volume_moves;
 use crate::logic::volume_moves::io::Progress;
 use crate::model::engine::volume as json;
+use crate::model::local_data::overlaps;
 use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 /// `GET /skep/volume-moves`.
@@ -35,7 +36,7 @@ pub(super) fn start(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, Ap
     let (from, to) = (resolve(&body.from)?, resolve(&body.to)?);
     send(engine, MoveCommand::Start { volume: body.volume.clone(), from, to })?;
     let view = engine.view()?;
-    let started = view.volume_moves.iter().rfind(|it| it.volumes.contains(&body.volume));
+    let started = view.volume_moves.iter().rfind(|it| includes(it, &body.volume));
     let started = started.ok_or_else(|| not_moving(&body.volume))?;
     Ok(Reply::json_with(201, &to_json(&engine.move_progress(), &view, started)))
 }
@@ -43,7 +44,8 @@ pub(super) fn start(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, Ap
 /// `DELETE /skep/volume-moves/{volume}`.
 pub(super) fn cancel(engine: &dyn Engine, volume: &str) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let current = view.volume_moves.iter().find(|it| it.locks(volume));
+    let current =
+        view.volume_moves.iter().find(|it| it.phase.locks_volumes() && includes(it, volume));
     send(engine, MoveCommand::Cancel { id: current.ok_or_else(|| not_moving(volume))?.id })?;
     Ok(Reply::empty(204))
 }
@@ -57,6 +59,11 @@ fn send(engine: &dyn Engine, command: MoveCommand) -> Result<(), ApiError> {
         }
         failure => failure.into(),
     })
+}
+
+/// A move names only the outermost of nested bind sources.
+fn includes(current: &VolumeMove, name: &str) -> bool {
+    current.volumes.iter().any(|it| overlaps(it, name))
 }
 
 fn not_moving(volume: &str) -> ApiError {

@@ -49,7 +49,7 @@ pub struct Create {
     pub name: Option<String>,
 }
 
-/// Write a volume of any node to a tar archive, briefly pausing the tasks that write to it
+/// Write a volume or bind source of any node to a tar archive, briefly pausing its writers
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "export", note = "VOLUME")]
 pub struct Export {
@@ -72,7 +72,7 @@ pub struct Export {
     pub volume: String,
 }
 
-/// Create or fill a volume on any node from a tar archive (plain, gzip or zstd)
+/// Create or fill a volume or bind source on any node from a tar archive (plain, gzip or zstd)
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "import", note = "VOLUME")]
 pub struct Import {
@@ -85,7 +85,7 @@ pub struct Import {
     /// suppress progress output
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// delete the content of a volume that is not empty
+    /// delete the content of a volume, or rename a bind source, that is not empty
     #[argh(switch)]
     pub replace: bool,
     #[argh(positional)]
@@ -124,7 +124,7 @@ pub struct Ls {
     pub quiet: bool,
 }
 
-/// Move VOLUME and its services to NODE
+/// Move a volume or bind source and its services to NODE
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "move", note = "[VOLUME] [NODE]")]
 pub struct Move {

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::standby::normalize;
 use crate::base::escape;
 use crate::base::units::human_size_3;
 use crate::cli::args::volume::Move;
@@ -17,6 +18,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::volume::{
     ClusterVolumeList, VolumeMove, VolumeMoveList, VolumeMoveRequest,
 };
+use crate::model::local_data::overlaps;
 
 const PATH: &str = "/skep/volume-moves";
 
@@ -50,6 +52,7 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
     let has_options = args.detach || args.from.is_some();
     match (args.list, args.cancel, args.arguments.as_slice()) {
         (false, false, [volume, node]) if !node.is_empty() => {
+            let volume = &normalize(volume);
             let from = args.from.clone().unwrap_or_default();
             let started =
                 start(VolumeMoveRequest { volume: volume.clone(), from, to: node.clone() }, ctx)?;
@@ -60,6 +63,7 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
             ctx.print_line(volume)
         }
         (false, true, [volume]) if !has_options => {
+            let volume = &normalize(volume);
             ctx.client.delete(&format!("{PATH}/{}", encode(volume)))?;
             ctx.print_line(volume)
         }
@@ -84,8 +88,8 @@ pub(super) struct Evacuation {
 }
 
 impl Evacuation {
-    /// Starts a move for each volume that has its data on the node. Moves from the node that are in
-    /// progress count too, so that the command can be repeated.
+    /// Starts a move for each volume and used bind source on the node. Moves from the node that are
+    /// in progress count too, so that the command can be repeated.
     pub(super) fn start(node: &str, to: Option<&str>, ctx: &mut Context) -> Result<Self, CliError> {
         let find = |name: &str| {
             let id = resolve_node(&ctx.client, name)?;
@@ -99,8 +103,10 @@ impl Evacuation {
         listed.warnings.iter().try_for_each(|warning| ctx.print_error(warning))?;
         let earlier = fetch(&ctx.client)?;
         let (mut moves, mut errors) = (Vec::<VolumeMove>::new(), Vec::new());
-        for copy in listed.volumes.iter().filter(|it| it.node_id == from && !it.remote) {
-            let includes = |it: &&VolumeMove| it.volumes.contains(&copy.name);
+        let binds = listed.binds.iter().filter(|it| it.claimed && !it.services.is_empty());
+        for copy in listed.volumes.iter().chain(binds).filter(|it| it.node_id == from && !it.remote)
+        {
+            let includes = |it: &&VolumeMove| it.volumes.iter().any(|it| overlaps(it, &copy.name));
             if moves.iter().any(|it| includes(&it)) {
                 continue;
             }
@@ -114,13 +120,6 @@ impl Evacuation {
                 Err(CliError::Daemon { status: 409, message }) => errors.push(message),
                 Err(error) => return Err(error),
             }
-        }
-        for bind in listed.binds.iter().filter(|it| it.node_id == from && !it.services.is_empty()) {
-            let (path, services) = (&bind.name, named("service", &bind.services));
-            errors.push(format!(
-                "bind source {path:?} of {services} is a host path, which skep does not copy: copy \
-                 the files to another node, and run 'skep volume release --to NODE {path}'"
-            ));
         }
         Ok(Self { node: node.to_owned(), moves, errors })
     }

@@ -51,6 +51,13 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
             sanitize(&node.description.hostname)
         )));
     }
+    if let Some(node) = to.as_ref().filter(|it| is_bind(name) && lacks(&ctx.client, it, name)) {
+        let node = sanitize(&node.description.hostname);
+        return Err(plain(format!(
+            "{node} has no {subject}: bring the files there with 'skep volume move {name} {node}' \
+             or 'skep volume import --node {node} {name}', or create the path there to start empty"
+        )));
+    }
     let warning = warning(&subject, &given_up, to.as_ref(), &copies);
     if args.force {
         ctx.print_error(&warning)?;
@@ -60,6 +67,12 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     let query = to.map(|node| format!("?to={}", encode(&node.id))).unwrap_or_default();
     ctx.client.post_empty(&format!("/skep/volumes/{}/release{query}", encode(name)))?;
     ctx.print_line(name)
+}
+
+/// Whether the node responds that the path does not exist.
+fn lacks(client: &Client, node: &Node, path: &str) -> bool {
+    let statuses = data::inspect(client, std::slice::from_ref(node), &[path.to_owned()], false);
+    statuses.values().flat_map(|it| it.values()).flatten().any(|it| !it.exists)
 }
 
 fn find_target(client: &Client, name: &str) -> Result<Node, CliError> {

@@ -9,6 +9,7 @@ use crate::daemon::rpc::RpcClient;
 use crate::host::transfer::{FrameReader, Message, Operation, PassError, WITH_ROUNDS, write_frame};
 use crate::logic::volume_moves::io::Failure;
 use crate::model::event::{Event, Kind, Scope};
+use crate::model::volume::is_bind;
 
 /// Connects to nodes, this one included.
 #[derive(Clone, Debug)]
@@ -70,6 +71,7 @@ pub(super) fn failure(node: NodeId, response: Result<Message, PassError>) -> Fai
 pub(crate) fn serve(host: &Host, cluster: ClusterId, socket: &UnixStream) {
     let Some(request) = host.runtime.serve_volume_transfer(socket, cluster) else { return };
     let action = match request.operation {
+        _ if is_bind(&request.volume) => return,
         Operation::Publish => "create",
         Operation::RemoveSource => "destroy",
         _ => return,

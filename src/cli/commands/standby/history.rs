@@ -116,11 +116,12 @@ pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Re
     }
     let standby = find(&ctx.client, &name, node)?;
     for member in &standby.data {
-        if Points::fetch(&ctx.client, member, Some(&standby.node_id))?.all[0].number > number {
-            return Err(plain(format!(
-                "the restore point is older than {}: choose a later one, or use --into",
+        let points = Points::fetch(&ctx.client, member, Some(&standby.node_id))?.all;
+        if points.iter().all(|it| it.number != number) {
+            ctx.print_error(&format!(
+                "The restore point lacks {}, which stays as it is.",
                 describe(member)
-            )));
+            ))?;
         }
     }
     let text = format!(

@@ -1,12 +1,17 @@
 //! Thins the restore points of a copy, and leads back to one of them.
 
 use super::{Replica, State};
+use crate::base::collections::BTreeMap;
 use crate::host::os::tree::remove_tree;
 use crate::host::transfer::rounds::undo::LogWriter;
-use crate::host::transfer::rounds::{Sink, Tree};
+use crate::host::transfer::rounds::{RootFilter, Sink, Tree};
 use crate::host::transfer::{PassError, Space};
 use crate::model::restore_point::{self, Point, Removal};
 use crate::model::standby::Round;
+use crate::model::volume::is_bind;
+
+/// How long the history keeps a member that has left the group, in microseconds.
+const FORMER_MEMBER_AGE_MAX: u64 = 7 * 24 * 3_600 * 1_000_000;
 
 impl Replica {
     pub(crate) fn point(&self, number: u64) -> Result<&Point, PassError> {
@@ -18,8 +23,11 @@ impl Replica {
         })
     }
 
-    /// Emits the changes that lead from the newest point back to an earlier one.
+    /// Emits the changes that lead the members of an earlier point back to it from the newest one.
     pub(crate) fn rewind(&self, to: &Point, sink: &mut dyn Sink) -> Result<(), PassError> {
+        let keys = Vec::from_iter(to.data.iter().map(|it| Tree::key(it)));
+        let is_member = |key: &[u8]| keys.iter().any(|it| it.as_bytes() == key);
+        let sink = &mut RootFilter::new(sink, &is_member);
         let mut later = self.state.points.iter().rev().filter(|it| it.number >= to.number);
         later.try_for_each(|point| self.log(point).replay(sink))
     }
@@ -34,6 +42,7 @@ impl Replica {
     }
 
     fn thin(&mut self, round: &Round, before: &State, reserve: u64) -> Result<(), PassError> {
+        self.expire_former_members(round, before)?;
         let mut may_merge = true;
         while let Some(removal) =
             restore_point::next_removal(&self.state.points, round.history_bytes, may_merge)
@@ -48,7 +57,27 @@ impl Replica {
             }
             self.save()?;
         }
-        if self.state == *before { Ok(()) } else { self.remove_unused().map_err(self.failed()) }
+        if self.state == *before { Ok(()) } else { self.remove_unused(&[]).map_err(self.failed()) }
+    }
+
+    /// Removes old former members from all points. A bind source that exceeds the history's size
+    /// limit goes at once, because its files are still on the holder.
+    fn expire_former_members(&mut self, round: &Round, before: &State) -> Result<(), PassError> {
+        let mut former = BTreeMap::new();
+        for point in &self.state.points {
+            let names = point.data.iter().filter(|it| !self.state.members.contains_key(*it));
+            former.extend(names.map(|it| (it.clone(), point.ended)));
+        }
+        for (name, ended) in former {
+            let is_large = is_bind(&name)
+                && before.members.contains_key(&name)
+                && self.tree(std::slice::from_ref(&name)).size()?.bytes > round.history_bytes;
+            if is_large || round.started.0.saturating_sub(ended.0) > FORMER_MEMBER_AGE_MAX {
+                self.state.points.iter_mut().for_each(|it| it.data.retain(|it| *it != name));
+                self.save()?;
+            }
+        }
+        Ok(())
     }
 
     /// Appends the logs of these points to that of the point before them.
@@ -68,12 +97,14 @@ impl Replica {
         Ok(())
     }
 
-    fn remove_unused(&self) -> std::io::Result<()> {
+    /// Deletes the logs and the files that neither a point nor one of `wanted` needs.
+    pub(super) fn remove_unused(&self, wanted: &[String]) -> std::io::Result<()> {
         let points = &self.state.points;
         let logs: Vec<_> = points.iter().map(|it| it.number.to_string()).collect();
-        let members = points.iter().flat_map(|it| &it.data).map(|it| Tree::key(it)).collect();
+        let members =
+            points.iter().flat_map(|it| &it.data).chain(wanted).map(|it| Tree::key(it)).collect();
         for (directory, used) in [("undo", logs), ("data", members)] {
-            for entry in std::fs::read_dir(self.directory.join(directory))? {
+            for entry in std::fs::read_dir(self.directory.join(directory)).into_iter().flatten() {
                 let path = entry?.path();
                 if !used.iter().any(|name| path.ends_with(name)) {
                     remove_tree(&path)?;

@@ -30,11 +30,12 @@ use crate::model::encoding::wire::Kind;
 use crate::model::restore_point::{self, Point, Reason};
 use crate::model::service::Labels;
 use crate::model::standby::{ReportedCopy, Round, Size, Summary};
+use crate::model::volume::is_bind;
 use crate::model::volume_copy::Stamp;
 
 const STATE_VERSION: u16 = 1;
 
-/// What a volume has besides its files. The default for a bind source.
+/// What a volume has besides its files. A bind source has only the stamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) labels: Labels,
@@ -131,10 +132,14 @@ impl Replica {
             // The last round may have failed for lack of space, and the limit may be lower now.
             self.limit_history(round, &self.state.clone(), reserve);
             self.prepare_comparison(&names)?;
+            // A member whose first copy has filled the disk may have left the group.
+            self.remove_unused(&names).map_err(self.failed())?;
             memory.size = self.tree(&names).size()?;
         }
         let is_replaced = |(name, old): (&String, &Member)| {
-            members.get(name).is_none_or(|new| new.stamp.id != old.stamp.id)
+            // A bind source gets its first stamp without being replaced.
+            let has_id = old.stamp.id != 0 || !is_bind(name);
+            members.get(name).is_none_or(|new| has_id && new.stamp.id != old.stamp.id)
         };
         let is_replaced =
             self.state.holder != Some(round.holder) || self.state.members.iter().any(is_replaced);

@@ -45,8 +45,34 @@ impl Sink for Channel<'_> {
     }
 }
 
+/// Passes on the changes of those roots whose key `selects` accepts.
+pub(crate) struct RootFilter<'a> {
+    sink: &'a mut dyn Sink,
+    selects: &'a dyn Fn(&[u8]) -> bool,
+    is_selected: bool,
+}
+
+impl<'a> RootFilter<'a> {
+    pub(crate) fn new(sink: &'a mut dyn Sink, selects: &'a dyn Fn(&[u8]) -> bool) -> Self {
+        Self { sink, selects, is_selected: false }
+    }
+}
+
+impl Sink for RootFilter<'_> {
+    fn write(&mut self, change: Change, data: &[u8]) -> Result<(), PassError> {
+        if let Change::Put { path, .. } | Change::Remove { path } = &change {
+            self.is_selected = (self.selects)(path.split(|it| *it == b'/').next().unwrap_or(path));
+        }
+        if self.is_selected || change == Change::EndOfPass {
+            self.sink.write(change, data)
+        } else {
+            Ok(())
+        }
+    }
+}
+
 /// Drops all changes.
-pub(super) struct Discard;
+pub(crate) struct Discard;
 
 impl Sink for Discard {
     fn write(&mut self, _: Change, _: &[u8]) -> Result<(), PassError> {

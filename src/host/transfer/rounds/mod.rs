@@ -30,7 +30,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 pub(crate) use self::apply::Applier;
-pub(crate) use self::change::{Change, Sink};
+pub(crate) use self::change::{Change, Discard, RootFilter, Sink};
 pub(crate) use self::index::Index;
 use self::scan::scan;
 use self::spool::Spool;
@@ -150,7 +150,7 @@ mod tests {
         std::thread::sleep(Duration::from_millis(40));
         let are_clean = [0, 0, 3_600_000_000, 0, -500_000].map(|step| {
             index.clock_offset += step;
-            scan(&tree, &mut index, &mut change::Discard, None).unwrap().is_clean
+            scan(&tree, &mut index, &mut Discard, None).unwrap().is_clean
         });
         std::fs::remove_file(path).unwrap();
         assert_eq!(are_clean, [false, true, false, true, false]);

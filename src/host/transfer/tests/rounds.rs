@@ -409,3 +409,28 @@ fn a_restore_does_not_change_a_hard_link_outside_the_data() {
     let [inside, outside] = [pair.copied("db"), outside].map(|it| fs::read(it).unwrap());
     assert_eq!((inside[0], inside[20_000], outside[0]), (1, 7, 2));
 }
+
+#[test]
+fn a_former_member_leaves_the_copy_when_it_is_old_or_a_large_bind_source() {
+    for (name, history_bytes, is_committed, stays) in [
+        ("volume", 50_000, true, true),
+        ("/small", u64::MAX, true, true),
+        ("/large", 50_000, true, false),
+        ("/incomplete", u64::MAX, false, false),
+    ] {
+        let mut pair = Pair::new("rounds-former-member");
+        fs::write(pair.trees.source.join("db"), [1; 60_000]).unwrap();
+        (pair.name, pair.history_bytes, pair.may_commit) = (name, history_bytes, is_committed);
+        assert_eq!(pair.round().is_ok(), is_committed);
+        (pair.name, pair.may_commit) = (NAME, is_committed);
+        assert_eq!(pair.round().is_ok(), is_committed);
+        let files = pair.replica().member_dir(name);
+        assert_eq!(files.exists(), stays, "{name}");
+        (pair.seconds, pair.may_commit) = (8 * 24 * 3_600, true);
+        pair.round().unwrap();
+        assert!(!files.exists(), "{name}");
+        pair.name = name;
+        pair.round().unwrap();
+        assert_eq!(pair.replica().require_complete().unwrap().data, [name]);
+    }
+}

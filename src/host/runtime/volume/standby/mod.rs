@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use super::bind::locate;
 use super::{Volumes, check_name, remove_tree};
 use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
@@ -22,7 +23,6 @@ use crate::base::sync::Mutex;
 use crate::host::images::Limits;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::mounts::require_mounted;
 use crate::host::transfer::replica::{Member, Members, Memory, Replica};
 use crate::host::transfer::rounds::exchange::{self, RoundMessage};
 use crate::host::transfer::rounds::{Index, Source, Tree};
@@ -92,14 +92,14 @@ impl Runtime {
     ) -> Result<(), PassError> {
         let (volumes, data) = (&self.volumes, &request.data);
         let identify = || -> Result<_, PassError> {
-            volumes.check_claims(
-                data.iter().filter(|it| !is_bind(it)).cloned().collect::<Vec<_>>().as_slice(),
-            )?;
+            volumes.check_claims(data)?;
             volumes.check_not_restoring(request)?;
             let members = Vec::from_iter(data.iter().map(|name| volumes.member(name)));
             Ok((members, volumes.standbys.restores.load(Ordering::SeqCst)))
         };
-        let (identity, tree) = (identify()?, volumes.live_tree(data)?);
+        let identity = identify()?;
+        let empty = (round.reason == Reason::Restore).then(|| volumes.empty_dir()).transpose()?;
+        let tree = volumes.live_tree(data, empty.as_deref())?;
         identity.0.iter().try_for_each(|it| channel.send(&Message::Member(it.clone())))?;
         // A comparison takes long, so it waits for a round that no task waits for.
         let may_compare =
@@ -110,6 +110,7 @@ impl Runtime {
                 Some(sent) => sent,
                 None => Sent { data: data.clone(), index: Index::new()?, created: Instant::now() },
             };
+        sent.data.clone_from(data);
         let while_paused = &|work: &mut dyn FnMut()| self.while_paused(data, work);
         let source = Source {
             tree: &tree,
@@ -238,23 +239,26 @@ impl Volumes {
         if is_bind(name) { name.into() } else { self.data_dir(name) }
     }
 
-    fn live_tree(&self, data: &[String]) -> Result<Tree, RuntimeError> {
+    /// `substitute` takes the place of a missing bind source.
+    fn live_tree(&self, data: &[String], substitute: Option<&Path>) -> Result<Tree, RuntimeError> {
         data.iter().try_fold(Tree::default(), |tree, name| {
-            let path = self.location(name);
-            if is_bind(name) {
-                require_mounted(&path)?
+            let path = if is_bind(name) {
+                let (path, status) = locate(name)?;
+                substitute.filter(|_| status.is_none()).map_or(path, Path::to_owned)
             } else {
-                drop(self.open_content(name)?)
-            }
+                self.open_content(name)?.path
+            };
             Ok(tree.with(name, path.canonicalize().context("open", &path)?))
         })
     }
 
     fn member(&self, name: &str) -> Member {
-        let stamp = self.index.stamp(name).unwrap_or_default();
-        self.get(name)
-            .map(|it| Member { labels: it.labels, created_us: it.created.0, stamp })
-            .unwrap_or_default()
+        // A leader that issues no stamps for bind sources must not learn of one.
+        let is_known = !is_bind(name) || self.claim(name).is_some_and(|it| it.stamp.id != 0);
+        let stamp = self.index.stamp(name).filter(|_| is_known).unwrap_or_default();
+        let (labels, created_us) =
+            self.get(name).map(|it| (it.labels, it.created.0)).unwrap_or_default();
+        Member { labels, created_us, stamp }
     }
 }
 

@@ -3,6 +3,7 @@
 //! For a restore in place, the holder equals the newest point. It stores all changes before it
 //! applies the first, so it can finish after a crash and without the standby.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -10,18 +11,20 @@ use std::sync::atomic::Ordering;
 use super::{reserve, turn_name};
 use crate::host::os::clock;
 use crate::host::runtime::Runtime;
-use crate::host::runtime::error::IoContext;
+use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::bind::locate;
+use crate::host::runtime::volume::bind::publish::create_user_dir;
 use crate::host::runtime::volume::claims::new_stamp;
 use crate::host::runtime::volume::transfer::sync_dir;
 use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, check_name, remove_tree};
 use crate::host::transfer::replica::Replica;
 use crate::host::transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
-use crate::host::transfer::rounds::{self, Applier, Sink, Tree, links};
+use crate::host::transfer::rounds::{self, Applier, Discard, RootFilter, Sink, Tree, links};
 use crate::host::transfer::{Channel, Message, PassError, Space};
 use crate::model::restore_point::Point;
 use crate::model::standby::NodeRequest;
-use crate::model::volume::describe;
+use crate::model::volume::{describe, is_bind};
 
 const RESTORES_DIR: &str = "_restores";
 
@@ -45,7 +48,10 @@ impl Runtime {
         let (mut space, mut bytes) = (Space::unsized_copy(&disk, reserve()), 0);
         let mut changes =
             SegmentWriter::create(directory.join(format!("staged-{}", request.step)))?;
-        links::split(&volumes.live_tree(&request.data)?, &mut changes)?;
+        links::split(
+            &volumes.live_tree(&request.data, Some(&volumes.empty_dir()?))?,
+            &mut changes,
+        )?;
         loop {
             match channel.receive()? {
                 Message::Change(change) => changes.write(change, channel.data())?,
@@ -69,14 +75,7 @@ impl Volumes {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let replica = Replica::open(self.replica_dir(&request.name))?;
-        let point = replica.point(number)?;
-        if let Some(name) = request.data.iter().find(|it| !point.data.contains(it)) {
-            return Err(PassError::Failed(format!(
-                "the restore point is older than {}: choose a later one, or use --into",
-                describe(name)
-            )));
-        }
-        replica.rewind(point, channel)?;
+        replica.rewind(replica.point(number)?, channel)?;
         channel.send(&Message::End)?;
         channel.expect(&Message::Done)
     }
@@ -104,11 +103,13 @@ impl Volumes {
             fs::rename(from, to).context("rename", from).and_then(|()| sync_dir(&directory))
         };
         let apply = || -> Result<(), PassError> {
-            let tree = self.live_tree(&request.data)?;
             if !has_begun {
                 rename(&staged, &applying)?;
             }
-            if exists(&applying)? {
+            let is_applying = exists(&applying)?;
+            let data = create_missing_binds(&request.data, is_applying.then_some(&applying))?;
+            let tree = self.live_tree(&data, None)?;
+            if is_applying {
                 read_segment(&applying, &mut Applier::for_replay(&tree))?;
                 tree.sync()?;
                 rename(&applying, &linking)?;
@@ -125,6 +126,13 @@ impl Volumes {
         let result = apply();
         self.standbys.restores.fetch_add(1, Ordering::SeqCst);
         result.map_err(retry)
+    }
+
+    /// Stands for a missing bind source until a restore creates it. If the restore fails before
+    /// that, no task starts on an empty directory.
+    pub(super) fn empty_dir(&self) -> Result<PathBuf, RuntimeError> {
+        let path = self.root.join(RESTORES_DIR).join("empty");
+        create_dir(&path, 0o700).map(|()| path)
     }
 
     /// The restore points that this node has of a volume or bind source, oldest first.
@@ -208,6 +216,35 @@ impl Volumes {
     pub(super) fn restore_dir(&self, request: &NodeRequest) -> PathBuf {
         self.root.join(RESTORES_DIR).join(Tree::key(&request.name))
     }
+}
+
+/// Creates the missing bind sources that the file `changes` restores, as directories. Returns the
+/// members that then exist.
+fn create_missing_binds(
+    data: &[String],
+    changes: Option<&PathBuf>,
+) -> Result<Vec<String>, PassError> {
+    let mut existing = Vec::new();
+    for name in data {
+        if is_bind(name)
+            && let (path, None) = locate(name)?
+        {
+            let (own_key, is_restored) = (Tree::key(name), Cell::new(false));
+            let observe = |key: &[u8]| {
+                is_restored.set(is_restored.get() || key == own_key.as_bytes());
+                false
+            };
+            changes.map_or(Ok(()), |it| {
+                read_segment(it, &mut RootFilter::new(&mut Discard, &observe))
+            })?;
+            if !is_restored.get() {
+                continue;
+            }
+            create_user_dir(&path)?;
+        }
+        existing.push(name.clone());
+    }
+    Ok(existing)
 }
 
 #[cfg(test)]

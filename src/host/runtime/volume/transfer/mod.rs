@@ -5,6 +5,7 @@
 //! volumes/_transfers/NAME/state      the ID and phase of the volume's latest move
 //!                         volume/    the staging copy, which one rename turns into volumes/NAME
 //!                         links/     scratch space of a pass
+//! volumes/_transfers/_KEY/path       the same for a bind source, with its path; see `bind`
 //! ```
 //!
 //! `_transfers` is not a valid volume name, so no listing shows it.
@@ -15,6 +16,7 @@
 //! cannot block the volume, and the source then refuses to remove the volume. The target delays
 //! every task while it holds a verified copy that is not yet published.
 
+mod bind;
 mod rounds;
 mod source;
 mod state;
@@ -26,6 +28,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::net::UnixStream;
 
+use self::rounds::Memory;
 use self::state::{Phase, State};
 pub(super) use self::state::{Transfers, sync_dir};
 use super::{DATA_DIR, Volumes, check_name};
@@ -34,6 +37,7 @@ use crate::base::id::{ClusterId, TaskId};
 use crate::host::runtime::error::RuntimeError;
 use crate::host::transfer::{Channel, Message, Operation, PassError, Request};
 use crate::model::standby::NodeRequest;
+use crate::model::volume::is_bind;
 
 /// The directory in `volumes` with the states and staging copies.
 pub(super) const TRANSFERS_DIR: &str = "_transfers";
@@ -83,7 +87,9 @@ impl Volumes {
                 }
                 _ => return Err(PassError::protocol("no request")),
             };
-            check_name(&request.volume)?;
+            if !is_bind(&request.volume) {
+                check_name(&request.volume)?;
+            }
             let turn = self.transfers.take_turn(cluster, &request, socket)?;
             Session { volumes: self, tasks, cluster, id: request.id, name: &request.volume }
                 .run(request.operation, &mut channel)?;
@@ -156,6 +162,7 @@ impl Volumes {
                          run 'skep volume rm --force {name}' on this node"
                     )));
                 }
+                Phase::Published => drop(table.memories.remove(name)),
                 _ => {}
             }
         }
@@ -176,8 +183,9 @@ impl Session<'_> {
 
     /// Lifts the fence on the source, and removes the staging copy on the target.
     fn abort(&self) -> Result<(), PassError> {
-        self.take_memory();
-        if matches!(self.phase(), Some(Phase::Published | Phase::Removed { .. })) {
+        if let Some(Memory::Published(previous)) = self.take_memory() {
+            self.unpublish_bind(&previous)?;
+        } else if matches!(self.phase(), Some(Phase::Published | Phase::Removed { .. })) {
             return Err(refusal("the move is already complete"));
         }
         let table = self.volumes.transfers.lock();

@@ -2,21 +2,25 @@
 //!
 //! A move uses the stateless passes of `host::transfer` instead if one of its three nodes runs a
 //! release without rounds, if the volume does not suit them, or if the source has lost its index.
+//! A single file always moves in rounds.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{Session, refusal};
+use crate::host::runtime::volume::bind::publish::Previous;
 use crate::host::transfer::rounds::exchange::{self, RoundMessage};
 use crate::host::transfer::rounds::{Applier, Index, Source, Tree, links};
 use crate::host::transfer::{Channel, Message, PassError, Space, Usage};
 
-/// What a node remembers from the first copy until the final one.
+/// What a node remembers between the requests of a move.
 #[derive(Debug)]
 pub(super) enum Memory {
     Source(Index, Usage),
     /// The token of the staging copy.
     Target(u64),
+    /// What a bind source has replaced. An abort undoes that until a task uses the new files.
+    Published(Previous),
 }
 
 impl Session<'_> {
@@ -29,21 +33,22 @@ impl Session<'_> {
         (id == self.id).then_some(memory)
     }
 
-    fn remember(&self, memory: Memory) {
+    pub(super) fn remember(&self, memory: Memory) {
         self.volumes.transfers.lock().memories.insert(self.name.to_owned(), (self.id, memory));
     }
 
     /// With an index, this is the final copy.
     pub(super) fn send_rounds(
         &self,
+        tree: &Tree,
         index: Option<Index>,
         usage: Usage,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
-        let (tree, is_final) = (self.tree(self.volumes.data_dir(self.name)), index.is_some());
+        let is_final = index.is_some();
         // Nothing is paused: the first copy need not be consistent, and the final one has no writer.
         let source = Source {
-            tree: &tree,
+            tree,
             while_paused: &|_| Ok(()),
             pause_max: Duration::ZERO,
             spool_dir: &self.volumes.root,

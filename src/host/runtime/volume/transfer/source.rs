@@ -5,11 +5,17 @@
 use super::rounds::Memory;
 use super::state::{Phase, sync_dir};
 use super::{Session, refusal};
-use crate::host::runtime::volume::{fill, has_options, remove_tree};
+use crate::host::runtime::volume::archive::VolumeContent;
+use crate::host::runtime::volume::{VolumeMetadata, fill, has_options, remove_tree};
+use crate::host::transfer::rounds::Index;
 use crate::host::transfer::{self, Channel, Message, Offer, PassError, Usage, WITH_ROUNDS};
+use crate::model::volume::is_bind;
 
 impl Session<'_> {
-    pub(super) fn send(&self, is_final: bool, channel: &mut Channel<'_>) -> Result<(), PassError> {
+    fn open_source(&self) -> Result<(VolumeContent, VolumeMetadata), PassError> {
+        if is_bind(self.name) {
+            return Ok((self.volumes.open_content(self.name)?, VolumeMetadata::default()));
+        }
         let volume_dir = self.volumes.root.join(self.name);
         // Waits for a removal that began before this request. Later ones are refused.
         let guard = self.volumes.lock.lock();
@@ -22,23 +28,30 @@ impl Session<'_> {
             ));
         }
         self.volumes.require_disk(self.name)?;
-        let root = self.open_data()?;
+        let directory = self.open_data()?;
         fill::resume(&volume_dir)?;
+        let metadata = VolumeMetadata { labels: volume.labels, created_us: volume.created.0 };
+        Ok((VolumeContent { directory, path: self.volumes.data_dir(self.name) }, metadata))
+    }
+
+    pub(super) fn send(&self, is_final: bool, channel: &mut Channel<'_>) -> Result<(), PassError> {
+        let (VolumeContent { directory: root, path }, metadata) = self.open_source()?;
+        let (is_file, tree) = (path.is_file(), self.tree(path));
         let freeze_token = self.begin_pass(is_final)?;
         let (index, usage) = match self.take_memory() {
             Some(Memory::Source(index, usage)) if is_final => (Some(index), usage),
-            _ => (None, Usage::measure(&root)?),
+            _ => ((is_file && is_final).then(Index::new).transpose()?, Usage::measure(&root)?),
         };
-        let is_suitable = || self.tree(self.volumes.data_dir(self.name)).check_suitable().is_ok();
+        let is_suitable = || is_file || tree.check_suitable().is_ok();
         let has_rounds =
             channel.data() == WITH_ROUNDS && if is_final { index.is_some() } else { is_suitable() };
         let offer =
-            Offer { labels: volume.labels, created_us: volume.created.0, usage, freeze_token };
+            Offer { labels: metadata.labels, created_us: metadata.created_us, usage, freeze_token };
         channel.send_data(&Message::Offer(offer), if has_rounds { WITH_ROUNDS } else { &[] })?;
         let mut response = channel.receive()?;
         if response == Message::Accept {
             if has_rounds && channel.data() == WITH_ROUNDS {
-                self.send_rounds(index, usage, channel)?;
+                self.send_rounds(&tree, index, usage, channel)?;
             } else {
                 transfer::send(&root, channel)?;
             }
@@ -70,6 +83,7 @@ impl Session<'_> {
         Ok(token)
     }
 
+    /// Only ends the move of a bind source, because no volume has its name.
     pub(super) fn remove_source(&self) -> Result<(), PassError> {
         let volumes = self.volumes;
         let exists = volumes.get(self.name).is_some();

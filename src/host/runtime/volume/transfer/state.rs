@@ -16,10 +16,13 @@ use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
 use crate::host::runtime::volume::{failed, to_wall};
+use crate::host::transfer::rounds::Tree;
 use crate::host::transfer::{PassError, Request};
 use crate::model::encoding::wire::Kind;
+use crate::model::volume::is_bind;
 
 const STATE_FILE: &str = "state";
+const PATH_FILE: &str = "path";
 const STATE_VERSION: u16 = 1;
 
 /// How long a request waits for the one that it replaces.
@@ -122,7 +125,8 @@ impl Transfers {
     pub(in crate::host::runtime::volume) fn open(root: PathBuf) -> Self {
         let mut table = Table::default();
         for entry in std::fs::read_dir(&root).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
+            let name = std::fs::read_to_string(entry.path().join(PATH_FILE))
+                .unwrap_or_else(|_| entry.file_name().to_string_lossy().into_owned());
             let path = entry.path().join(STATE_FILE);
             match state_file::read(&path, Kind::VOLUME_TRANSFER, STATE_VERSION) {
                 Ok(state) => table.states.extend(state.map(|state| (name, state))),
@@ -147,7 +151,11 @@ impl Transfers {
     }
 
     pub(super) fn directory(&self, volume: &str) -> PathBuf {
-        self.root.join(volume)
+        if is_bind(volume) {
+            self.root.join(format!("_{}", Tree::key(volume)))
+        } else {
+            self.root.join(volume)
+        }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Table> {
@@ -239,6 +247,10 @@ impl Transfers {
             for parent in directory.ancestors().skip(1).take(2) {
                 sync_dir(parent)?;
             }
+        }
+        if is_bind(volume) && !directory.join(PATH_FILE).exists() {
+            state_file::replace_bytes(&directory.join(PATH_FILE), volume.as_bytes())
+                .map_err(|err| failed(&directory, err))?;
         }
         let path = directory.join(STATE_FILE);
         state_file::write(&path, Kind::VOLUME_TRANSFER, STATE_VERSION, &state)

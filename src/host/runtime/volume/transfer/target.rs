@@ -13,12 +13,15 @@ use std::time::Duration;
 
 use super::rounds::Memory;
 use super::state::{Phase, State, Table, Transfers, sync_dir};
-use super::{Session, refusal};
+use super::{Session, bind, refusal};
 use crate::host::images::Limits;
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::bind::Obstacle;
+use crate::host::runtime::volume::bind::publish::create_staging;
 use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, is_empty, remove_tree};
 use crate::host::transfer::{self, Channel, Message, PassError, Space, WITH_ROUNDS};
+use crate::model::volume::is_bind;
 use crate::model::volume_copy::Stamp;
 
 const STAGING_DIR: &str = "volume";
@@ -46,18 +49,23 @@ impl Session<'_> {
         let transfers = &self.volumes.transfers;
         self.check_name_is_free()?;
         let staging = transfers.staging(self.name);
-        let data = staging.join(DATA_DIR);
-        let disk = File::open(&self.volumes.root).context("open", &self.volumes.root)?;
+        let beside = is_bind(self.name).then(|| bind::staging(self.name)).transpose()?;
+        let data = beside.as_ref().unwrap_or(&staging).join(DATA_DIR);
+        let existing = data.ancestors().find(|it| it.is_dir()).unwrap_or(&data);
+        let disk = File::open(existing).context("open", existing)?;
         let (staged, reserve) = (File::open(&data).ok(), Limits::default().disk_reserve_bytes);
         let space = Space::check(&disk, staged.as_ref(), offer.usage.disk_bytes, reserve)?;
 
         transfers.set(&mut transfers.lock(), self.name, self.state(Phase::Receiving))?;
         create_dir(&staging, 0o701)?;
-        create_dir(&data, 0o700)?;
+        beside.as_deref().map_or(Ok(()), create_staging)?;
+        if !data.exists() {
+            create_dir(&data, 0o700)?;
+        }
         Transfers::watch_for_expiry(transfers);
         let root = File::open(&data).context("open", &data)?;
         VolumeMetadata { labels: offer.labels, created_us: offer.created_us }.write(&staging)?;
-        let scratch = transfers.directory(self.name).join(SCRATCH_DIR);
+        let scratch = beside.unwrap_or_else(|| transfers.directory(self.name)).join(SCRATCH_DIR);
         let token = match self.take_memory() {
             Some(Memory::Target(token)) if staged.is_some() => token,
             _ => 0,
@@ -81,8 +89,13 @@ impl Session<'_> {
     }
 
     /// Fails unless this node has no volume of the name, or an empty and unused one on the disk of
-    /// the data root.
-    fn check_name_is_free(&self) -> Result<(), PassError> {
+    /// the data root. A bind source may have content, if that can be set aside.
+    pub(super) fn check_name_is_free(&self) -> Result<(), PassError> {
+        if is_bind(self.name) {
+            self.volumes
+                .check_replaceable(&self.volumes.locate_data(self.name)?.0, Obstacle::Home)?;
+            return self.check_unused();
+        }
         let volume_dir = self.volumes.root.join(self.name);
         let data = volume_dir.join(DATA_DIR);
         if let Some(volume) = self.volumes.get(self.name)
@@ -102,6 +115,7 @@ impl Session<'_> {
 
     pub(super) fn publish(&self) -> Result<(), PassError> {
         match self.phase() {
+            Some(Phase::Verified { .. }) if is_bind(self.name) => return self.publish_bind(),
             Some(Phase::Verified { .. }) => {}
             Some(Phase::Published) => return Ok(()),
             _ => return Err(refusal("there is no verified copy of the volume")),
@@ -168,6 +182,10 @@ impl Volumes {
         state: State,
     ) -> Result<(), RuntimeError> {
         self.transfers.force(&mut table, name, state);
+        if is_bind(name) {
+            drop(table);
+            return self.transfers.remove_data(name);
+        }
         let paths = self.transfers.data_paths(name).into_iter().filter(|path| path.exists());
         let trash: Result<Vec<_>, _> = paths.map(|path| self.move_to_trash(&path)).collect();
         drop(table);
@@ -182,6 +200,14 @@ impl Transfers {
 
     fn data_paths(&self, name: &str) -> [PathBuf; 2] {
         [self.staging(name), self.directory(name).join(SCRATCH_DIR)]
+    }
+
+    /// Deletes a staging copy. That of a bind source comes first, so that a failure is retried.
+    fn remove_data(&self, name: &str) -> Result<(), RuntimeError> {
+        if is_bind(name) && self.staging(name).exists() {
+            remove_tree(&bind::staging(name)?)?;
+        }
+        self.data_paths(name).iter().try_for_each(|path| remove_tree(path))
     }
 
     /// The volumes that have a staging copy that is not verified.
@@ -222,7 +248,7 @@ impl Transfers {
             }
             let Some(_turn) = self.take_idle_turn(table, &name) else { continue };
             log::info!("removing the incomplete copy of volume {name}: its move was abandoned");
-            if let Err(err) = self.data_paths(&name).iter().try_for_each(|path| remove_tree(path)) {
+            if let Err(err) = self.remove_data(&name) {
                 log::error!("{}", err.full_text());
             }
         }

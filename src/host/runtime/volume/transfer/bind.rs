@@ -1,0 +1,64 @@
+//! The steps of a move that differ for a bind source.
+//!
+//! Its staging copy is beside its path. The staging directory in the data root shows that the
+//! copy exists, also while that disk is not mounted. The source keeps its files until the leader
+//! marks them as superseded.
+
+use std::path::PathBuf;
+
+use super::rounds::Memory;
+use super::state::Phase;
+use super::{Session, refusal};
+use crate::host::runtime::data_status;
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::volume::DATA_DIR;
+use crate::host::runtime::volume::bind::locate;
+use crate::host::runtime::volume::bind::publish::{Previous, rename, set_aside, staging_name};
+use crate::host::transfer::PassError;
+use crate::model::volume_copy::Stamp;
+
+/// The directory with the staging copy and the scratch space.
+pub(super) fn staging(name: &str) -> Result<PathBuf, RuntimeError> {
+    Ok(locate(name)?.0.with_file_name(staging_name("move", name)))
+}
+
+impl Session<'_> {
+    pub(super) fn publish_bind(&self) -> Result<(), PassError> {
+        let (volumes, stamp) = (self.volumes, Stamp::of_move(self.id, self.name));
+        // After a reboot, the disk may be mounted later.
+        let staging = staging(self.name).map_err(|err| PassError::Busy(err.full_text()))?;
+        let data = staging.join(DATA_DIR);
+        if data.try_exists().context("inspect", &data)? {
+            self.check_name_is_free()?;
+            self.remember(Memory::Published(volumes.publish_bind(
+                self.name,
+                &data,
+                Some(stamp),
+            )?));
+        } else if volumes.index.stamp(self.name).is_none_or(|it| it.id != stamp.id) {
+            return Err(refusal(&format!("the verified copy in {staging:?} was deleted")));
+        }
+        let removed = volumes.discard_staging(
+            volumes.transfers.lock(),
+            self.name,
+            self.state(Phase::Published),
+        );
+        log_err_chain!(warn, removed, "cannot clean up after a move");
+        Ok(())
+    }
+
+    /// Sets a published copy aside that no task has used, and brings back what it has replaced.
+    pub(super) fn unpublish_bind(&self, previous: &Previous) -> Result<(), RuntimeError> {
+        self.volumes.with_bind_locked(self.name, || {
+            let path = locate(self.name)?.0;
+            // On a shared file system, the source's tasks use the published files.
+            if *previous != Previous::Identical && !data_status::inspect(&path, false)?.is_network {
+                set_aside(&path)?;
+                if let Previous::SetAside(aside) = previous {
+                    rename(aside, &path)?;
+                }
+            }
+            self.volumes.set_bind_stamp(self.name, None)
+        })
+    }
+}
