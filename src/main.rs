@@ -24,6 +24,7 @@ use skep::host::net::address;
 use skep::host::os::code_lock::lock_used_code;
 use skep::host::os::heap::{self, Heap};
 use skep::model::cluster::FEATURE_LEVEL;
+use skep::model::error_code::CodedError;
 
 // The build script handles glibc. Some distributions also link musl dynamically by default.
 #[cfg(all(target_env = "musl", not(target_feature = "crt-static")))]
@@ -169,14 +170,14 @@ fn start_daemon(options: &StartOptions) -> Result<(), String> {
 }
 
 /// `advertise` is `None` for a join, where the addresses may only become available later.
-fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), String> {
+fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), CodedError> {
     if advertise.is_none() && address::interface_without_address(listen).is_some() {
         return Ok(());
     }
     // The daemon resolves a `.local` name.
     let advertise = advertise.filter(|it| host::dns::mdns::split_local_name(it).is_none());
     let (_, listen) = address::choose(advertise.unwrap_or("127.0.0.1"), listen)?;
-    address::check_free(&listen)
+    Ok(address::check_free(&listen)?)
 }
 
 fn check_host(data_root: &Path, with_ports: bool) -> Result<Vec<CheckResult>, String> {

@@ -3,6 +3,7 @@
 use crate::daemon::error::RequestError;
 use crate::daemon::executor::logs::LogsError;
 use crate::logic::manager::io::CommandError;
+use crate::model::error_code::ErrorCode;
 use crate::model::host_error::{ErrorKind, HostError};
 
 /// An error response.
@@ -11,6 +12,7 @@ use crate::model::host_error::{ErrorKind, HostError};
 pub struct ApiError {
     /// HTTP status.
     pub status: u16,
+    pub code: ErrorCode,
     /// Message for the user. Matches Docker's where Docker has one.
     pub message: String,
 }
@@ -18,7 +20,12 @@ pub struct ApiError {
 impl ApiError {
     #[must_use]
     pub(crate) fn new(status: u16, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+        Self { status, code: ErrorCode::Other, message: message.into() }
+    }
+
+    #[must_use]
+    pub(crate) fn with_code(self, code: ErrorCode) -> Self {
+        Self { code, ..self }
     }
 
     /// 400: the request is invalid.
@@ -42,33 +49,33 @@ impl ApiError {
     /// 404 for an unknown path.
     #[must_use]
     pub(crate) fn page_not_found() -> Self {
-        Self::not_found("page not found")
+        Self::not_found("page not found").with_code(ErrorCode::UnknownRoute)
     }
 }
 
 impl From<RequestError> for ApiError {
     fn from(failure: RequestError) -> Self {
-        let status = match &failure {
+        let (status, code) = match &failure {
             RequestError::Refused(error) => return from_command_error(error),
-            RequestError::NoSwarm
-            | RequestError::NoQuorum(_)
-            | RequestError::AlreadySwarm
-            | RequestError::Joining
-            | RequestError::NotInSwarm
-            | RequestError::NotManager
-            | RequestError::Manager(_)
-            | RequestError::LastManager
-            | RequestError::Join(_)
-            | RequestError::Locked
-            | RequestError::LockedLeave
-            | RequestError::Stopping => 503,
-            RequestError::WrongKey => 401,
-            RequestError::NotLocked => 409,
-            RequestError::JoinRefused(_) | RequestError::Invalid(_) => 400,
-            RequestError::Host(_) => 500,
-            RequestError::Timeout => 504,
+            RequestError::NoQuorum(error, _) => (503, from_command_error(error).code),
+            RequestError::NoSwarm | RequestError::NotInSwarm => (503, ErrorCode::NotInSwarm),
+            RequestError::AlreadySwarm => (503, ErrorCode::AlreadyInSwarm),
+            RequestError::NotManager => (503, ErrorCode::NotManager),
+            RequestError::Manager(_) | RequestError::LastManager | RequestError::LockedLeave => {
+                (503, ErrorCode::NeedsForce)
+            }
+            RequestError::Locked => (503, ErrorCode::Locked),
+            RequestError::Joining | RequestError::Join(_) | RequestError::Stopping => {
+                (503, ErrorCode::Other)
+            }
+            RequestError::WrongKey => (401, ErrorCode::Other),
+            RequestError::NotLocked => (409, ErrorCode::Other),
+            RequestError::Address(error) => (400, error.code),
+            RequestError::JoinRefused(_) | RequestError::Invalid(_) => (400, ErrorCode::Other),
+            RequestError::Host(_) => (500, ErrorCode::Other),
+            RequestError::Timeout => (504, ErrorCode::Other),
         };
-        Self::new(status, failure.to_string())
+        Self { status, code, message: failure.to_string() }
     }
 }
 
@@ -80,9 +87,16 @@ impl From<HostError> for ApiError {
             ErrorKind::Conflict => 409,
             ErrorKind::Invalid => 400,
             ErrorKind::NoSpace => 507,
-            ErrorKind::Unavailable | ErrorKind::Damaged | ErrorKind::Internal => 500,
+            ErrorKind::Unavailable
+            | ErrorKind::RateLimited
+            | ErrorKind::Damaged
+            | ErrorKind::Internal => 500,
         };
-        Self::new(status, error.message)
+        Self::new(status, error.message).with_code(match error.kind {
+            ErrorKind::Denied => ErrorCode::PullDenied,
+            ErrorKind::RateLimited => ErrorCode::RateLimited,
+            _ => ErrorCode::Other,
+        })
     }
 }
 
@@ -113,12 +127,38 @@ fn from_command_error(error: &CommandError) -> ApiError {
     let bare = code.filter(|_| !text.starts_with("rpc error:"));
     let message =
         bare.map_or(text.clone(), |code| format!("rpc error: code = {code} desc = {text}"));
-    ApiError::new(status, message)
+    ApiError::new(status, message).with_code(match error {
+        CommandError::Conflict(_) => ErrorCode::AlreadyExists,
+        CommandError::OutOfSequence => ErrorCode::OutOfSequence,
+        CommandError::NotLeader { .. } => ErrorCode::NoLeader,
+        _ => ErrorCode::Other,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Released CLIs still decide by these messages.
+    #[test]
+    fn codes_agree_with_the_released_messages() {
+        for failure in [
+            RequestError::NoSwarm,
+            RequestError::NotInSwarm,
+            RequestError::NotManager,
+            RequestError::AlreadySwarm,
+            RequestError::Joining,
+            RequestError::Locked,
+            RequestError::LockedLeave,
+            RequestError::LastManager,
+            RequestError::Manager(String::new()),
+            RequestError::NoQuorum(CommandError::NotLeader { leader: None }, String::new()),
+            RequestError::NoQuorum(CommandError::Unavailable, String::new()),
+        ] {
+            let error = ApiError::from(failure);
+            assert_eq!(error.code, ErrorCode::decode("", &error.message), "{error}");
+        }
+    }
 
     #[test]
     fn statuses_and_texts_are_dockers() {
@@ -133,6 +173,7 @@ mod tests {
         assert_eq!(
             error,
             ApiError::new(500, "rpc error: code = Unknown desc = update out of sequence")
+                .with_code(ErrorCode::OutOfSequence)
         );
         for (failure, status) in [
             (RequestError::NoSwarm, 503),

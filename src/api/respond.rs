@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::errors::ApiError;
 use super::version::API_VERSION;
 use crate::model::engine::{ErrorBody, Warnings};
+use crate::model::error_code;
 
 /// A handler's response.
 pub enum Reply {
@@ -58,7 +59,8 @@ impl Reply {
     #[must_use]
     pub(crate) fn error(error: &ApiError) -> Self {
         let body = error_body(&error.message).into_bytes();
-        Self::Buffered { status: error.status, content_type: JSON, headers: Vec::new(), body }
+        let headers = vec![(error_code::HEADER, error.code.name().to_owned())];
+        Self::Buffered { status: error.status, content_type: JSON, headers, body }
     }
 
     /// A response without a body.
@@ -105,9 +107,10 @@ fn error_body(message: &str) -> String {
 
 /// A complete, serialized error response with `Connection: close`.
 #[must_use]
-pub(crate) fn plain_error(status: u16, message: &str) -> String {
-    let body = error_body(message);
-    let mut text = stream_head(status, JSON);
+pub(crate) fn plain_error(error: &ApiError) -> String {
+    let body = error_body(&error.message);
+    let mut text = stream_head(error.status, JSON);
+    text.extend([error_code::HEADER, ": ", error.code.name(), "\r\n"]);
     text.push_str(&format!("Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()));
     text
 }

@@ -5,13 +5,14 @@ use std::path::Path;
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
 use crate::base::escape;
+use crate::model::error_code::{CodedError, ErrorCode};
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     /// An error response from the daemon.
     #[error("Error response from daemon: {message}")]
-    Daemon { status: u16, message: String },
+    Daemon { status: u16, code: ErrorCode, message: String },
     /// No daemon is listening on the socket.
     #[error(
         "Cannot connect to the skep daemon at {host}. Is the daemon running?\n\
@@ -68,6 +69,12 @@ pub(crate) enum CliError {
     /// An error detected by the CLI itself, printed as is.
     #[error("{0}")]
     Plain(String),
+    /// As [`Self::Plain`], for an error that a caller may handle.
+    #[error(transparent)]
+    Coded(CodedError),
+    /// No Compose file was named, and none was found.
+    #[error("{0}")]
+    NoComposeFile(String),
     /// Exit with a process's status and print nothing more.
     #[error("exit status {0}")]
     Status(u8),
@@ -81,6 +88,22 @@ impl CliError {
     #[must_use]
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Daemon { status: 404, .. })
+    }
+
+    pub(crate) const fn code(&self) -> ErrorCode {
+        match self {
+            Self::Daemon { code, .. } | Self::Coded(CodedError { code, .. }) => *code,
+            _ => ErrorCode::Other,
+        }
+    }
+
+    /// Appends text to the message of an error that has a code.
+    #[must_use]
+    pub(crate) fn with_suffix(mut self, text: &str) -> Self {
+        if let Self::Daemon { message, .. } | Self::Coded(CodedError { message, .. }) = &mut self {
+            message.push_str(text);
+        }
+        self
     }
 }
 

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use crate::model::error_code::CodedError;
+
 /// Host operations that the CLI delegates to its caller.
 #[derive(Clone, Copy, Debug)]
 pub struct Hooks {
@@ -12,7 +14,7 @@ pub struct Hooks {
     pub start_daemon: fn(&StartOptions) -> Result<(), String>,
     /// Validates the advertise address (`None` for a join) and the listen address. Each is empty if
     /// not given.
-    pub check_addresses: fn(Option<&str>, &str) -> Result<(), String>,
+    pub check_addresses: fn(Option<&str>, &str) -> Result<(), CodedError>,
     /// Checks the host's requirements for a daemon with this data root, optionally including ports.
     pub check_host: fn(&Path, bool) -> Result<Vec<CheckResult>, String>,
     /// Replaces the binary of the daemon with this data root. Returns a summary for the user.

@@ -234,7 +234,13 @@ mod tests {
                 json!({"Warnings": warnings, "AppliedPorts": ["80/tcp", "80/udp", "81/tcp"]});
             Ok(serde_json::from_value(json).unwrap())
         };
-        let error = |status| Err(CliError::Daemon { status, message: String::new() });
+        let error = |status| {
+            Err(CliError::Daemon {
+                status,
+                code: crate::model::error_code::ErrorCode::Other,
+                message: String::new(),
+            })
+        };
         for (response, port, has_tasks, expected) in [
             (response(), Some("80/tcp"), false, "tcp"),
             (response(), Some("80/udp"), true, "firewall udp"),

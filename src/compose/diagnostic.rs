@@ -32,6 +32,8 @@ impl fmt::Display for Diagnostic {
 pub(crate) struct Diagnostics {
     pub errors: Vec<Diagnostic>,
     pub warnings: Vec<Diagnostic>,
+    /// One of the errors is that the search for a default file found none.
+    pub found_no_file: bool,
 }
 
 impl Diagnostics {

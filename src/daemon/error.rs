@@ -3,6 +3,7 @@
 use std::sync::mpsc::SyncSender;
 
 use crate::logic::manager::io::CommandError;
+use crate::model::error_code::CodedError;
 
 /// The channel on which an API thread waits for its response.
 pub(crate) type Responder<T> = SyncSender<Result<T, RequestError>>;
@@ -19,8 +20,8 @@ pub enum RequestError {
     #[error(transparent)]
     Refused(CommandError),
     /// Docker's text for a cluster without a leader, then the missing managers and the remedy; 503.
-    #[error("{0}")]
-    NoQuorum(String),
+    #[error("{0}{1}")]
+    NoQuorum(CommandError, String),
     /// Docker's text for a manager's command without a swarm; 503.
     #[error(
         "This node is not a swarm manager. Use \"skep init\" or \"skep join\" to connect this node to swarm and try again."
@@ -76,6 +77,9 @@ pub enum RequestError {
     /// Docker's text for `unlock` with the wrong key; 401.
     #[error("swarm could not be unlocked: invalid key provided")]
     WrongKey,
+    /// The listen or advertise address cannot be used; 400.
+    #[error(transparent)]
+    Address(CodedError),
     /// Invalid input; 400.
     #[error("{0}")]
     Invalid(String),

@@ -12,11 +12,12 @@ use smol::future::or;
 use super::Shared;
 use super::body::BodyDecoder;
 use super::connection::{
-    COPY_BYTES, ErrorResponse, NextAction, read_more, timeout_at, wait_for_disconnect, write,
+    COPY_BYTES, NextAction, read_more, timeout_at, wait_for_disconnect, write,
 };
 use super::head::RequestHead;
 use crate::api::access::Access;
 use crate::api::detach_keys::DetachKeys;
+use crate::api::errors::ApiError;
 use crate::api::execs::{StartedExec, Streams};
 use crate::api::respond::stream_head;
 use crate::api::version::split;
@@ -47,7 +48,7 @@ pub(super) async fn serve_exec(
     head: &RequestHead,
     id: &str,
     shared: &Shared,
-) -> Result<NextAction, ErrorResponse> {
+) -> Result<NextAction, ApiError> {
     let start = body(stream, buffer, head, shared).await?;
     let _permit = shared.acquire_stream(Access::Full)?;
     let (version, _) = split(&head.target)?;
@@ -139,32 +140,31 @@ async fn body(
     buffer: &mut Vec<u8>,
     head: &RequestHead,
     shared: &Shared,
-) -> Result<ExecStart, ErrorResponse> {
+) -> Result<ExecStart, ApiError> {
     let deadline = Instant::now() + shared.limits.head_timeout;
     let (mut decoder, mut body) = (BodyDecoder::new(head.framing), Vec::new());
     loop {
         let done = decoder.decode(buffer, &mut body);
-        let done = done.map_err(|bad| ErrorResponse::new(400, bad.to_string()))?;
+        let done = done.map_err(|bad| ApiError::new(400, bad.to_string()))?;
         if body.len() > BODY_BYTES_MAX {
             let text = format!("the request's body is too large: at most {BODY_BYTES_MAX} bytes");
-            return Err(ErrorResponse::new(413, text));
+            return Err(ApiError::new(413, text));
         }
         if done {
             break;
         }
         match timeout_at(deadline, read_more(stream, buffer, COPY_BYTES)).await {
             Some(Ok(1..)) => {}
-            Some(Ok(0) | Err(_)) => return Err(ErrorResponse::new(499, "the client disconnected")),
+            Some(Ok(0) | Err(_)) => return Err(ApiError::new(499, "the client disconnected")),
             None => {
-                return Err(ErrorResponse::new(408, "the request's body did not arrive in time"));
+                return Err(ApiError::new(408, "the request's body did not arrive in time"));
             }
         }
     }
     if body.iter().all(u8::is_ascii_whitespace) {
         return Ok(ExecStart::default());
     }
-    serde_json::from_slice(&body)
-        .map_err(|bad| ErrorResponse::new(400, format!("invalid JSON: {bad}")))
+    serde_json::from_slice(&body).map_err(|bad| ApiError::new(400, format!("invalid JSON: {bad}")))
 }
 
 /// Detached start: responds once the process is running.
@@ -173,7 +173,7 @@ async fn start_detached(
     id: &str,
     channels: ExecClient,
     shared: &Shared,
-) -> Result<NextAction, ErrorResponse> {
+) -> Result<NextAction, ApiError> {
     let execs = &shared.api.execs;
     match channels.output.recv().await {
         Ok(ExecMessage::Failed(reason)) => {
@@ -183,7 +183,7 @@ async fn start_detached(
                 ExecFailure::Invalid(_) | ExecFailure::Runtime(_) => 400,
                 ExecFailure::Node(_) => 503,
             };
-            Err(ErrorResponse::new(status, reason.to_string()))
+            Err(ApiError::new(status, reason.to_string()))
         }
         Ok(_) => {
             execs.set_detached(id, channels.control, channels.output);
@@ -193,7 +193,7 @@ async fn start_detached(
         }
         Err(async_channel::RecvError) => {
             execs.set_exited(id, None);
-            Err(ErrorResponse::new(503, CHANNEL_CLOSED_MESSAGE))
+            Err(ApiError::new(503, CHANNEL_CLOSED_MESSAGE))
         }
     }
 }

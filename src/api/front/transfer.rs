@@ -6,9 +6,10 @@ use std::sync::Arc;
 use async_io::Async;
 
 use super::Shared;
-use super::connection::{ErrorResponse, NextAction, write};
+use super::connection::{NextAction, write};
 use super::head::RequestHead;
 use crate::api::access::Access;
+use crate::api::errors::ApiError;
 use crate::api::router::{Route, route};
 
 const UPGRADED: &str = "HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
@@ -22,9 +23,9 @@ pub(super) async fn serve(
     stream: &Async<UnixStream>,
     access: Access,
     shared: &Shared,
-) -> Result<NextAction, ErrorResponse> {
+) -> Result<NextAction, ApiError> {
     let _permit = shared.acquire_stream(access)?;
-    let failed = |error| ErrorResponse::new(500, format!("cannot start the transfer: {error}"));
+    let failed = |error| ApiError::new(500, format!("cannot start the transfer: {error}"));
     let socket = stream.get_ref().try_clone().map_err(failed)?;
     write(stream, UPGRADED.as_bytes(), shared.limits.write_timeout).await?;
     let api = Arc::clone(&shared.api);

@@ -117,7 +117,8 @@ pub(super) async fn connect(
 }
 
 async fn connect_to_node(node: NodeId, shared: &Shared) -> Result<Async<UnixStream>, ApiError> {
-    shared.api.engine.peers().connect_api(node).await.map_err(|reason| unavailable(node, &reason))
+    let connected = shared.api.engine.peers().connect_api(node).await;
+    connected.map_err(|error| unavailable(node, &error.message).with_code(error.code))
 }
 
 fn unavailable(node: NodeId, reason: &str) -> ApiError {

@@ -18,6 +18,7 @@ use crate::base::base64;
 use crate::daemon::engine::Engine;
 use crate::daemon::engine::containers::ContainerFiles;
 use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat, go_file_mode};
+use crate::model::error_code::ErrorCode;
 
 const TAR: &str = "application/x-tar";
 const CHUNK_BYTES: usize = 64 << 10;
@@ -133,7 +134,8 @@ impl<'a> Target<'a> {
         if error.kind() == io::ErrorKind::NotFound {
             return ApiError::not_found(format!(
                 "Could not find the file {path} in container {name}"
-            ));
+            ))
+            .with_code(ErrorCode::FileNotFound);
         }
         ApiError::new(status_of(&error), format!("cannot open {path} in container {name}: {error}"))
     }

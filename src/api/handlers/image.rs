@@ -17,8 +17,9 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::daemon::engine::Engine;
-use crate::model::engine::image::{ImagesPruneReport, LOADED_NOT_IN_REGISTRY};
+use crate::model::engine::image::ImagesPruneReport;
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
+use crate::model::error_code::ErrorCode;
 use crate::model::event::{Event, Kind, Scope};
 use crate::model::host_error::{ErrorKind, HostError};
 use crate::model::image::platform::Platform;
@@ -252,7 +253,8 @@ pub(super) fn distribution(
     if manifest.as_ref().is_err_and(is_expected) && request.is_from_skep() {
         let tag = reference.clone().with_default_tag().canonical();
         if api.engine.images().is_loaded(tag) {
-            return Err(ApiError::new(409, LOADED_NOT_IN_REGISTRY));
+            let message = "the image was loaded, and is not in a registry";
+            return Err(ApiError::new(409, message).with_code(ErrorCode::LoadedImage));
         }
     }
     let manifest = manifest.map_err(ApiError::from).inspect_err(|error| {
@@ -294,7 +296,11 @@ impl ProgressWriter<'_> {
 
     fn fail(mut self, error: &ApiError) -> std::io::Result<()> {
         self.line(&ProgressMessage {
-            error_detail: Some(ErrorDetail { code: 0, message: error.message.clone() }),
+            error_detail: Some(ErrorDetail {
+                code: 0,
+                message: error.message.clone(),
+                skep_code: error.code.name().to_owned(),
+            }),
             error: error.message.clone(),
             ..ProgressMessage::default()
         });

@@ -12,6 +12,7 @@ use crate::daemon::handle::SwarmState;
 use crate::logic::manager::io::Reply as Done;
 use crate::logic::manager::io::{Command, View};
 use crate::model::engine::network as json;
+use crate::model::error_code::ErrorCode;
 use crate::model::event::Kind;
 use crate::model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};
 
@@ -78,7 +79,8 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     let mut spec = parse_spec(body)?;
     let (name, view) = (&spec.name, engine.view()?);
     if view.networks.iter().any(|network| network.name == *name) {
-        return Err(ApiError::new(409, format!("network with name {name} already exists")));
+        let message = format!("network with name {name} already exists");
+        return Err(ApiError::new(409, message).with_code(ErrorCode::AlreadyExists));
     }
     let ipam_warning = (!options.is_empty()).then(|| "IPAM options have no effect".to_owned());
     let mut warnings = as_written::with_level_warning(&view, Vec::from_iter(ipam_warning));

@@ -145,7 +145,11 @@ fn checked_platforms(
 ) -> Option<Vec<Platform>> {
     let is_usable = match response {
         Some(Ok(found)) => return Some(platforms(found)),
-        Some(Err(error)) if error.kind != ErrorKind::Unavailable => !needs_proof,
+        Some(Err(error))
+            if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::RateLimited) =>
+        {
+            !needs_proof
+        }
         Some(Err(_)) | None => !needs_proof || is_undisputed,
     };
     is_usable.then(|| platforms_of_copy(copy))

@@ -117,7 +117,7 @@ pub(super) fn import(
         _ => ImportMode::Create,
     };
     let is_new = engine.volume_data()?.import(name, request.body(), mode)?.map_err(|error| {
-        let ApiError { status, message } = error.into();
+        let ApiError { status, message, .. } = error.into();
         ApiError::new(status, format!("nothing was imported into volume {name}: {message}"))
     })?;
     engine.events().publish(is_new.then(|| volume::event("create", name)));

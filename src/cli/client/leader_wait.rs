@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::cli::error::{CliError, error_line};
-
-/// The part of Docker's message that identifies the error.
-const NO_LEADER: &str = "The swarm does not have a leader";
+use crate::model::error_code::ErrorCode;
 
 /// The paths at which a successful request proves that there is a leader.
 const LEADER_PATHS: [&str; 7] = [
@@ -34,10 +32,6 @@ pub(super) struct LeaderWait {
     has_had_leader: AtomicBool,
 }
 
-pub(crate) fn is_leaderless(error: &CliError) -> bool {
-    matches!(error, CliError::Daemon { message, .. } if message.contains(NO_LEADER))
-}
-
 impl LeaderWait {
     /// Calls `send`, which requests `path`, until its result is final.
     pub(super) fn retry(
@@ -55,7 +49,7 @@ impl LeaderWait {
         send: &dyn Fn() -> Result<String, CliError>,
     ) -> Result<String, CliError> {
         let must_retry = |result: &Result<String, CliError>| {
-            result.as_ref().is_err_and(is_leaderless)
+            result.as_ref().is_err_and(|error| error.code() == ErrorCode::NoLeader)
                 && self.has_had_leader.load(Ordering::Relaxed)
                 && Instant::now() < deadline
         };
@@ -82,21 +76,20 @@ mod tests {
 
     #[test]
     fn only_a_command_that_has_had_a_leader_waits_for_one() {
-        let no_leader = "rpc error: code = Unknown desc = The swarm does not have a leader.";
         // The earlier request, the error of the next one, the time left, and whether it is repeated.
-        for (earlier, error, secs, is_repeated) in [
-            ("/tasks?filters=x", no_leader, 600, true),
-            ("/tasks", no_leader, 0, false),
-            ("/tasks", "the leader was lost; the change may have been applied", 600, false),
-            ("/info", no_leader, 600, false),
+        for (earlier, code, secs, is_repeated) in [
+            ("/tasks?filters=x", ErrorCode::NoLeader, 600, true),
+            ("/tasks", ErrorCode::NoLeader, 0, false),
+            ("/tasks", ErrorCode::Other, 600, false),
+            ("/info", ErrorCode::NoLeader, 600, false),
         ] {
             let wait = LeaderWait::default();
             wait.retry(earlier, &|| Ok(String::new())).unwrap();
             let failure =
-                Cell::new(Some(CliError::Daemon { status: 503, message: error.to_owned() }));
+                Cell::new(Some(CliError::Daemon { status: 503, code, message: String::new() }));
             let send = || failure.take().map_or(Ok(String::new()), Err);
             let result = wait.retry_until(Instant::now() + Duration::from_secs(secs), "/x", &send);
-            assert_eq!(result.is_ok(), is_repeated, "{earlier}, {error}, {secs} s");
+            assert_eq!(result.is_ok(), is_repeated, "{earlier}, {code:?}, {secs} s");
         }
     }
 }

@@ -24,7 +24,6 @@ use ureq_proto::http::request::Builder;
 use ureq_proto::http::{HeaderMap, Request};
 
 use self::leader_wait::LeaderWait;
-pub(crate) use self::leader_wait::is_leaderless;
 use self::ssh::Ssh;
 use self::ssh_target::SshTarget;
 use super::error::CliError;
@@ -35,6 +34,7 @@ use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::engine::ErrorBody;
 use crate::model::engine::reflect::Reflect;
 use crate::model::engine::system::Info;
+use crate::model::error_code::{self, ErrorCode};
 
 /// The Engine API version that the client requests.
 pub(crate) const API_VERSION: &str = "1.51";
@@ -314,7 +314,9 @@ impl Response {
         let text = self.read_text()?;
         let message = serde_json::from_slice::<ErrorBody>(text.as_bytes()).map(|body| body.message);
         let message = message.unwrap_or(text).trim().to_owned();
-        Err(CliError::Daemon { status: self.status, message })
+        let name = self.headers.get(error_code::HEADER).and_then(|it| it.to_str().ok());
+        let code = ErrorCode::decode(name.unwrap_or(""), &message);
+        Err(CliError::Daemon { status: self.status, code, message })
     }
 
     pub(crate) fn text(self) -> Result<String, CliError> {
@@ -392,9 +394,7 @@ pub(crate) fn retry_on_conflict<T>(
     let mut attempts = 1;
     loop {
         match change() {
-            Err(CliError::Daemon { message, .. })
-                if message.contains("update out of sequence") && attempts < ATTEMPTS_MAX =>
-            {
+            Err(error) if error.code() == ErrorCode::OutOfSequence && attempts < ATTEMPTS_MAX => {
                 attempts += 1;
             }
             result => return result,

@@ -10,6 +10,7 @@ use crate::cli::hooks::{CheckResult, Hooks};
 use crate::cli::output::table::align;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::Info;
+use crate::model::error_code::ErrorCode;
 
 /// How long `upgrade` waits for the daemon's data root before it uses the configured one.
 const INFO_TIMEOUT_SECS: u64 = 10;
@@ -155,10 +156,8 @@ pub(crate) fn uninstall(
 fn leave(force: bool, root: &Path, ctx: &mut Context) -> Result<bool, CliError> {
     match ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(force))) {
         Ok(_) => Ok(true),
-        Err(CliError::Daemon { message, .. }) if message.contains("not part of a swarm") => {
-            Ok(true)
-        }
-        Err(CliError::Daemon { message, .. }) if !force && message.contains("`--force`") => {
+        Err(error) if error.code() == ErrorCode::NotInSwarm => Ok(true),
+        Err(CliError::Daemon { code: ErrorCode::NeedsForce, message, .. }) if !force => {
             Ok(confirm(ctx, &format!("WARNING! {}", message.trim_end()))?
                 && leave(true, root, ctx)?)
         }

@@ -8,6 +8,7 @@ use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format;
+use crate::model::error_code::ErrorCode;
 
 /// A type of object.
 struct ObjectType {
@@ -35,9 +36,6 @@ const TYPES: [ObjectType; 9] = [
     ObjectType { name: "secret", path: ("/secrets/", ""), template: "Payload" },
     ObjectType { name: "config", path: ("/configs/", ""), template: "Payload" },
 ];
-
-/// Part of the daemon's error for a cluster object on a worker or outside a swarm.
-const NOT_MANAGER: &str = "not a swarm manager";
 
 /// Prints the objects as one JSON array, or each through a template.
 pub(in crate::cli) fn any(args: &InspectAny, ctx: &mut Context) -> Result<(), CliError> {
@@ -85,7 +83,9 @@ fn find<'a>(
             Err(_) if replica.is_some() => {}
             // A name such as `Web` is valid for other types, but not for an image.
             Err(CliError::Daemon { status: 400, .. }) if types.len() > 1 && it.name == "image" => {}
-            Err(error) if types.len() > 1 && error.to_string().contains(NOT_MANAGER) => {}
+            Err(CliError::Daemon {
+                code: ErrorCode::NotManager | ErrorCode::NotInSwarm, ..
+            }) if types.len() > 1 => {}
             // Without a quorum, local images and volumes can still be found.
             Err(error @ CliError::Daemon { status: 503, .. }) if it.name == "container" => {
                 unavailable = Some(error);

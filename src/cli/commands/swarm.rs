@@ -17,6 +17,7 @@ use crate::model::engine::swarm::{
     CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, RaftConfig,
     Swarm as SwarmJson, SwarmSpec,
 };
+use crate::model::error_code::ErrorCode;
 
 /// Delay between attempts of `join --retry`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,7 +51,7 @@ pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
     let (advertise, listen) = (text(&args.advertise_addr), text(&args.listen_addr));
     let check = || {
         (hooks.check_addresses)(Some(&advertise), &listen)
-            .map_err(|reason| plain(with_address_hint(reason)))
+            .map_err(|error| with_address_hint(CliError::Coded(error)))
     };
     ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
     let pools = args.default_addr_pool.iter().map(|text| value::pools(text));
@@ -73,12 +74,7 @@ pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         ..InitRequest::default()
     };
     let response = ctx.client.post_json("/swarm/init", &request);
-    let id: String = response.map_err(|error| match error {
-        CliError::Daemon { status, message } => {
-            CliError::Daemon { status, message: with_address_hint(message) }
-        }
-        error => error,
-    })?;
+    let id: String = response.map_err(with_address_hint)?;
     request.spec.warnings().iter().try_for_each(|warning| ctx.print_error(warning))?;
     ctx.print_line(&format!("Swarm initialized: current node ({id}) is now a manager."))?;
     let line = join_command(ctx, "worker")?;
@@ -177,7 +173,7 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         }
     };
     let listen = args.listen_addr.clone().unwrap_or_default();
-    let check = || (hooks.check_addresses)(None, &listen).map_err(plain);
+    let check = || (hooks.check_addresses)(None, &listen).map_err(CliError::Coded);
     ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
     let request = JoinRequest {
         listen_addr: args.listen_addr.unwrap_or_else(|| "0.0.0.0:2377".to_owned()),
@@ -193,7 +189,7 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
             Ok(_) => break,
             // Only transient errors are retried.
             Err(error @ CliError::Daemon { status: 503, .. })
-                if args.retry && !error.to_string().contains("already part of a swarm") =>
+                if args.retry && error.code() != ErrorCode::AlreadyInSwarm =>
             {
                 let text = error.to_string();
                 if last_error.as_ref() != Some(&text) {
@@ -301,13 +297,10 @@ fn show_root(swarm: &SwarmJson, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Adds a hint about `--advertise-addr` to errors about choosing an address.
-pub(crate) fn with_address_hint(reason: String) -> String {
-    let address_errors =
-        ["could not choose an IP address to advertise", "could not find the system's IP address"];
-    if address_errors.iter().any(|address_errors| reason.starts_with(address_errors)) {
-        format!("{reason} - specify one with --advertise-addr")
-    } else {
-        reason
+pub(crate) fn with_address_hint(error: CliError) -> CliError {
+    match error.code() {
+        ErrorCode::AmbiguousAddress => error.with_suffix(" - specify one with --advertise-addr"),
+        _ => error,
     }
 }
 

@@ -117,7 +117,7 @@ impl Evacuation {
             let volume = copy.name.clone();
             match start(VolumeMoveRequest { volume, from: from.clone(), to: to.clone() }, ctx) {
                 Ok(started) => moves.push(started),
-                Err(CliError::Daemon { status: 409, message }) => errors.push(message),
+                Err(CliError::Daemon { status: 409, message, .. }) => errors.push(message),
                 Err(error) => return Err(error),
             }
         }
@@ -224,9 +224,9 @@ fn poll(current: &VolumeMove, client: &Client) -> Result<VolumeMove, CliError> {
         std::thread::sleep(POLL_INTERVAL);
         match fetch(client) {
             Err(_) if since.elapsed() < OUTAGE_MAX => {}
-            Err(CliError::Daemon { status, message }) => {
+            Err(error @ CliError::Daemon { .. }) => {
                 let hint = "The move continues: see 'skep volume move --list' on a manager.";
-                return Err(CliError::Daemon { status, message: format!("{message}\n{hint}") });
+                return Err(error.with_suffix(&format!("\n{hint}")));
             }
             moves => break moves?,
         }

@@ -5,6 +5,7 @@ use crate::base::base64;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::model::engine::image::AuthConfig;
+use crate::model::error_code::ErrorCode;
 use crate::model::image::reference::Reference;
 
 /// The `X-Registry-Auth` value for the registry of `image`, or `None` if the user has no login
@@ -35,12 +36,11 @@ pub(crate) fn requested_header(ctx: &mut Context, image: &str) -> Result<Option<
 
 /// Adds advice to an error that denies access to `image`, for a user who has no login.
 #[must_use]
-pub(crate) fn with_advice(mut error: CliError, image: &str) -> CliError {
-    if let CliError::Daemon { message, .. } | CliError::Plain(message) = &mut error
-        && message.contains("pull access denied")
+pub(crate) fn with_advice(error: CliError, image: &str) -> CliError {
+    if error.code() == ErrorCode::PullDenied
         && let Some(advice) = missing_login(image)
     {
-        message.push_str(&format!("\nIf the image is private: {advice}"));
+        return error.with_suffix(&format!("\nIf the image is private: {advice}"));
     }
     error
 }
@@ -68,5 +68,5 @@ pub(crate) fn encode(login: &AuthConfig) -> Result<String, CliError> {
 /// from private repositories, and give anonymous users a lower rate limit.
 #[must_use]
 pub(crate) fn may_need_login(error: &CliError) -> bool {
-    error.is_not_found() || error.to_string().contains("the registry answered 429")
+    error.is_not_found() || error.code() == ErrorCode::RateLimited
 }

@@ -12,6 +12,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::json;
 use crate::cli::text::ellipsis;
 use crate::model::engine::stream::ProgressMessage;
+use crate::model::error_code::ErrorCode;
 
 /// Maximum size of one progress message.
 const LINE_BYTES_MAX: u64 = 1 << 20;
@@ -40,7 +41,8 @@ pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<
         if let Some(detail) = &message.error_detail
             && !detail.message.is_empty()
         {
-            return Err(plain(detail.message.clone()));
+            let code = ErrorCode::decode(&detail.skep_code, &detail.message);
+            return Err(CliError::Coded(code.error(&detail.message)));
         }
         if !message.error.is_empty() {
             return Err(plain(message.error));

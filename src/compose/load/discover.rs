@@ -104,6 +104,7 @@ fn default_files(start: &Path, reader: &mut Reader<'_>, session: &mut Session) -
             STACK_NAMES.join(", ")
         );
         session.fail(&Location { file: start.display().to_string().into(), line: 0 }, "", message);
+        session.diagnostics.found_no_file = true;
     }
     Vec::new()
 }

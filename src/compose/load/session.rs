@@ -60,7 +60,7 @@ pub(super) struct Session {
     pub(super) is_incomplete: bool,
     /// The unset variables for which a warning exists.
     pub(super) unset_variables: BTreeSet<String>,
-    diagnostics: Diagnostics,
+    pub(super) diagnostics: Diagnostics,
     size: Size,
     is_stopped: bool,
 }

@@ -308,7 +308,7 @@ fn dependencies_make_jobs_and_links_make_aliases() {
 /// Each case has service keys, and the start of the only diagnostic after the file's name.
 fn check_diagnostics(are_errors: bool, cases: &[(&str, &str)]) {
     for (keys, expected) in cases {
-        let (_, Diagnostics { errors, warnings }) = run(&file(keys));
+        let (_, Diagnostics { errors, warnings, .. }) = run(&file(keys));
         let (found, others) = if are_errors { (errors, warnings) } else { (warnings, errors) };
         assert_eq!((found.len(), &others[..]), (1, &[][..]), "{keys}: {found:?}");
         let text = found[0].to_string();

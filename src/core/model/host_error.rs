@@ -23,6 +23,8 @@ pub enum ErrorKind {
     NoSpace,
     /// The registry is unreachable or misbehaving; retryable.
     Unavailable,
+    /// The registry has responded with 429; retryable.
+    RateLimited,
     /// A file of the store is damaged.
     Damaged,
     /// Any other host failure.

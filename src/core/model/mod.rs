@@ -11,6 +11,7 @@ pub mod dispatcher;
 pub mod encoding;
 pub mod engine;
 pub mod entry;
+pub mod error_code;
 pub mod event;
 pub mod firewall;
 #[cfg(any(test, feature = "fixtures"))]

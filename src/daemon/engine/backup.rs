@@ -35,7 +35,7 @@ impl Backups<'_> {
             Ok(CurrentState::Local(_)) => (self.store()?, true),
             Ok(CurrentState::Leader(store)) => (*store, true),
             Err(
-                RequestError::NoQuorum(_)
+                RequestError::NoQuorum(..)
                 | RequestError::Timeout
                 | RequestError::Refused(
                     CommandError::NotLeader { .. }

@@ -91,7 +91,7 @@ impl Cluster for Handle {
             return Ok(None);
         }
         match self.view() {
-            Err(RequestError::NoQuorum(_)) => Ok(None),
+            Err(RequestError::NoQuorum(..)) => Ok(None),
             view => view.map(Some),
         }
     }

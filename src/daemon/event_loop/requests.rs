@@ -144,7 +144,7 @@ impl EventLoop {
         }
         let advertise = Some(&request.advertise).filter(|it| !it.is_empty());
         let chosen = advertise.map(|it| address::choose(it, &self.identity.listen));
-        let chosen = chosen.transpose().map_err(RequestError::Invalid)?;
+        let chosen = chosen.transpose().map_err(RequestError::Address)?;
         self.node.manager().ok_or(RequestError::NotManager)?;
         let incomplete = "this manager does not have the cluster state: it has not finished \
                           replicating, or is no longer a member (use another manager)";

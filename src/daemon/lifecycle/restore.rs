@@ -50,7 +50,7 @@ pub(super) async fn restore(
         return Err(unusable("a newer release of skep wrote it; upgrade skep on this host"));
     }
     let addresses = identity::addresses(&InitRequest { advertise, listen, ..Default::default() });
-    let (advertise, listen) = addresses.map_err(RequestError::Invalid)?;
+    let (advertise, listen) = addresses.map_err(RequestError::Address)?;
     let id = entropy::u128().map_err(|err| failed(&Fatal::new("cannot generate an id", err)))?;
     let identity = Identity::new(NodeId::new(id), cluster.id, advertise, listen);
     let credentials = certificates::restored_credentials(&store, identity.node)

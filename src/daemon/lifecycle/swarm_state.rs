@@ -66,7 +66,7 @@ impl Host {
     /// Creates the identity of a new cluster's first node.
     pub(crate) fn create_identity(&self, request: &InitRequest) -> Result<Identity, RequestError> {
         request.certificate_validity.map_or(Ok(()), check_certificate_lifetime)?;
-        let (advertise, listen) = identity::addresses(request).map_err(RequestError::Invalid)?;
+        let (advertise, listen) = identity::addresses(request).map_err(RequestError::Address)?;
         self.remove_previous_swarm()?;
         let random = |what: &str| {
             entropy::u128()

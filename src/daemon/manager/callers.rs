@@ -65,10 +65,10 @@ impl Callers {
     ) {
         let explain = |error| match (&error, node.manager()) {
             (CommandError::NotLeader { leader: None }, Some(manager)) => {
-                RequestError::NoQuorum(format!("{error} {}", advice(manager)))
+                RequestError::NoQuorum(error, format!(" {}", advice(manager)))
             }
             (CommandError::Unavailable, Some(manager)) if manager.raft().leader().is_none() => {
-                RequestError::NoQuorum(format!("{error}. {}", advice(manager)))
+                RequestError::NoQuorum(error, format!(". {}", advice(manager)))
             }
             _ => RequestError::Refused(error),
         };

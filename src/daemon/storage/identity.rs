@@ -10,6 +10,7 @@ use crate::daemon::requests::InitRequest;
 use crate::host::disk::state_file;
 use crate::host::net::address;
 use crate::model::encoding::wire::Kind;
+use crate::model::error_code::CodedError;
 
 /// Format version of [`Identity`].
 const IDENTITY_VERSION: u16 = 2;
@@ -61,7 +62,7 @@ pub(crate) fn is_external_address(advertise: &str) -> bool {
 ///
 /// # Errors
 /// Docker's message if an address is invalid or none can be chosen.
-pub(crate) fn addresses(request: &InitRequest) -> Result<(String, String), String> {
+pub(crate) fn addresses(request: &InitRequest) -> Result<(String, String), CodedError> {
     let (advertise, listen) = address::choose(&request.advertise, &request.listen)?;
     address::check_free(&listen)?;
     Ok((advertise, listen))

@@ -319,6 +319,7 @@ impl ImageError {
             | Self::Archive { .. }
             | Self::Limit { .. }
             | Self::Input { .. } => ErrorKind::Invalid,
+            Self::Status { status: 429, .. } => ErrorKind::RateLimited,
             Self::Status { .. }
             | Self::Transport { .. }
             | Self::Unresponsive { .. }

@@ -289,7 +289,7 @@ impl Inner {
 
 /// Whether a retry may succeed. Access is denied in the middle of a pull if a token expires.
 fn is_resumable(error: &ImageError) -> bool {
-    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied)
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::RateLimited | ErrorKind::Denied)
 }
 
 /// Rejects an image that does not match the requested platform.

@@ -13,6 +13,7 @@ use nix::sys::socket::{
 
 use crate::base::collections::BTreeMap;
 use crate::host::netlink::is_floating_label;
+use crate::model::error_code::{CodedError, ErrorCode};
 
 /// Default port for node-to-node traffic.
 const PORT_DEFAULT: u16 = 2377;
@@ -22,7 +23,7 @@ const PORT_DEFAULT: u16 = 2377;
 ///
 /// # Errors
 /// Returns Docker's message if an address is invalid or none can be chosen.
-pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String> {
+pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), CodedError> {
     let listen = match listen {
         "" => SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT_DEFAULT)),
         text => parse(text, PORT_DEFAULT).ok_or(
@@ -33,7 +34,8 @@ pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String>
     let advertise = match advertise {
         "" if !listen.ip().is_unspecified() => listen,
         "" => {
-            let Some(ip) = choose_unambiguous(&advertise_candidates())? else {
+            let chosen = choose_unambiguous(&advertise_candidates());
+let Some(ip) = chosen.map_err(|it| ErrorCode::AmbiguousAddress.error(it))? else {
                 return Ok((format!(":{}", listen.port()), listen.to_string()));
             };
             SocketAddr::from((ip, listen.port()))
@@ -328,8 +330,8 @@ mod tests {
         assert_eq!(check_free(&address), Ok(()));
     }
 
-    fn check(advertise: &str, listen: &str) -> Result<(String, String), String> {
-        choose(advertise, listen)
+    fn check(advertise: &str, listen: &str) -> Result<(String, String), CodedError> {
+        choose(advertise, listen).map_err(String::from)
     }
 
     #[test]

@@ -108,10 +108,7 @@ fn explain(error: CliError) -> CliError {
         CliError::Daemon { status: 404, .. } => {
             plain("the daemon runs a release without backups: upgrade skep on that node")
         }
-        CliError::Daemon { status, message } => {
-            CliError::Daemon { status, message: swarm::with_address_hint(message) }
-        }
-        error => error,
+        error => swarm::with_address_hint(error),
     }
 }
 
@@ -135,7 +132,7 @@ pub(crate) fn restore(args: &Restore, ctx: &mut Context, hooks: &Hooks) -> Resul
     let (advertise, listen) = (text(&args.advertise_addr), text(&args.listen_addr));
     let check = || {
         (hooks.check_addresses)(Some(&advertise), &listen)
-            .map_err(|reason| plain(swarm::with_address_hint(reason)))
+            .map_err(|error| swarm::with_address_hint(CliError::Coded(error)))
     };
     swarm::ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
     let (advertise, listen, force) = (encode(&advertise), encode(&listen), args.force);

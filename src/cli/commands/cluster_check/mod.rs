@@ -21,6 +21,7 @@ use crate::cli::output::age::parse_micros;
 use crate::cli::output::table::natural_cmp;
 use crate::model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
 use crate::model::engine::usage::Usage;
+use crate::model::error_code::ErrorCode;
 
 /// Longer than the manager takes to report that it cannot connect to a node.
 const TIMEOUT_SECS: u64 = 8;
@@ -126,10 +127,7 @@ impl Unchecked {
     /// Removes the node's ID and address from the reason, so that equal reasons can be grouped.
     fn new(error: CliError, member: &Member) -> Self {
         let reason = match error {
-            error if error.is_not_found() => return Self::OlderRelease,
-            CliError::Daemon { message, .. } if message.contains("runs an older release") => {
-                return Self::OlderRelease;
-            }
+            error if error.code() == ErrorCode::UnknownRoute => return Self::OlderRelease,
             CliError::Daemon { message, .. } => message
                 .replace(&format!("node {} is not available: ", member.id), "")
                 .replace(&format!("{}:", member.addr), "port "),

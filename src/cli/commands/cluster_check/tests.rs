@@ -8,6 +8,7 @@ use crate::model::engine::diagnosis::{
     GOSSIP, KIND_DISK, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NameServerProbe, PortProbe,
     REFUSED, RPC, TUNNEL,
 };
+use crate::model::error_code::ErrorCode;
 
 struct Fixture {
     cluster: Membership,
@@ -278,7 +279,8 @@ fn warnings_and_name_servers() {
 fn reasons_of_different_nodes_are_equal() {
     let member = Member { id: "a".to_owned(), addr: "10.0.0.2".to_owned(), ..Member::default() };
     let unchecked = |status, message: &str| {
-        Unchecked::new(CliError::Daemon { status, message: message.to_owned() }, &member)
+        let code = ErrorCode::decode("", message);
+        Unchecked::new(CliError::Daemon { status, code, message: message.to_owned() }, &member)
     };
     assert_eq!(
         unchecked(503, "node a is not available: 10.0.0.2:2377 does not respond"),

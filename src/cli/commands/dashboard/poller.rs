@@ -23,6 +23,7 @@ use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::Info;
 use crate::model::engine::task::Task;
 use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::error_code::ErrorCode;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -34,14 +35,6 @@ const POLL_PAUSE: Duration = Duration::from_millis(200);
 
 /// Longer than a manager waits for a leader, so that a lost quorum is reported as such.
 const TIMEOUT_SECS: u64 = 15;
-
-/// Fragments of the daemon's errors, and the condition that the page shows. The first match wins.
-const CONDITIONS: [(&str, &str); 4] = [
-    ("The swarm does not have a leader", "no-quorum"),
-    ("Worker nodes can't be used", "worker"),
-    ("This node is not a swarm manager", "no-swarm"),
-    ("needs to be unlocked", "locked"),
-];
 
 /// The polling threads. They exit after this is dropped.
 #[derive(Debug)]
@@ -142,10 +135,13 @@ fn fetch_workload(client: &Client) -> Result<Value, CliError> {
 fn describe(result: Result<(), CliError>) -> Value {
     let (condition, message) = match result {
         Ok(()) => return Value::Null,
-        Err(CliError::Daemon { message, .. }) => {
-            let known = CONDITIONS.iter().find(|(fragment, _)| message.contains(fragment));
-            (known.map_or("error", |(_, condition)| condition), message)
-        }
+        Err(CliError::Daemon { code, message, .. }) => match code {
+            ErrorCode::NoLeader => ("no-quorum", message),
+            ErrorCode::NotManager => ("worker", message),
+            ErrorCode::NotInSwarm => ("no-swarm", message),
+            ErrorCode::Locked => ("locked", message),
+            _ => ("error", message),
+        },
         // serde's message can quote a value from the response.
         Err(CliError::BadJson(_)) => ("error", "The daemon's response is not valid.".to_owned()),
         Err(CliError::Connection { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => {

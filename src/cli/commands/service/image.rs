@@ -4,8 +4,9 @@ use crate::cli::client::encode;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::CliError;
-use crate::model::engine::image::{DistributionInspect, LOADED_NOT_IN_REGISTRY};
+use crate::model::engine::image::DistributionInspect;
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
+use crate::model::error_code::ErrorCode;
 use crate::model::image::reference::{Reference, has_tag};
 
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
@@ -63,10 +64,8 @@ pub(crate) fn pin(
     }
     let distribution = match query_registry(ctx, &container.image, auth) {
         Ok(distribution) => distribution,
-        Err(CliError::Daemon { message, .. }) if message == LOADED_NOT_IN_REGISTRY => {
-            return Ok(Lookup::NotFound);
-        }
-        Err(CliError::Daemon { status, message }) => {
+        Err(error) if error.code() == ErrorCode::LoadedImage => return Ok(Lookup::NotFound),
+        Err(CliError::Daemon { status, message, .. }) => {
             warn(ctx, &container.image, &message)?;
             return Ok(if status == 404 { Lookup::NotFound } else { Lookup::Failed });
         }

@@ -10,7 +10,7 @@ use crate::base::collections::BTreeMap;
 use crate::base::duration::parse_duration;
 use crate::base::escape;
 use crate::cli::args::service::Logs;
-use crate::cli::client::{Client, Payload, encode, is_leaderless};
+use crate::cli::client::{Client, Payload, encode};
 use crate::cli::commands::tasks::{LOCAL_PATH, NameResolver};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
@@ -21,6 +21,7 @@ use crate::model::compose_labels::CONTAINER_NAME;
 use crate::model::engine::service::Service;
 use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
 use crate::model::engine::task::{LocalTasks, Task};
+use crate::model::error_code::ErrorCode;
 
 /// Streams the logs of a service or of one task.
 pub(crate) fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
@@ -47,7 +48,7 @@ pub(crate) fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
             (format!("/tasks/{}", encode(&task.id)), tty, 1)
         }
         // Without a quorum, the daemon still serves the logs of its own node's tasks.
-        Err(error) if is_leaderless(&error) => {
+        Err(error) if error.code() == ErrorCode::NoLeader => {
             local = true;
             find_local(&ctx.client.get(LOCAL_PATH)?, target).ok_or(error)?
         }

@@ -17,7 +17,7 @@ use super::services::container;
 use crate::base::collections::BTreeMap;
 use crate::cli::args::stack::Deploy;
 use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::CliError;
 use crate::compose::stack::{Defaults, Stack};
 use crate::model::engine::Created;
 
@@ -117,8 +117,8 @@ fn write_payloads(
 pub(super) fn failed_to(verb: &str, kind: &str, name: &str) -> impl FnOnce(CliError) -> CliError {
     let operation = format!("failed to {verb} {kind} {name}");
     move |error| {
-        plain(format!(
+        CliError::Coded(error.code().error(format!(
             "{operation}: {error}\nFix the cause, and run the command again to complete it."
-        ))
+        )))
     }
 }

@@ -109,7 +109,8 @@ pub(crate) fn report(diagnostics: Diagnostics) -> Result<(), CliError> {
         error_line(&format!("WARNING: {line}"))?;
     }
     let errors = format_diagnostics(&diagnostics.errors, "errors");
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    let error = if diagnostics.found_no_file { CliError::NoComposeFile } else { CliError::Plain };
+    if errors.is_empty() { Ok(()) } else { Err(error(errors.join("\n"))) }
 }
 
 fn format_diagnostics(diagnostics: &[Diagnostic], noun: &str) -> Vec<String> {

@@ -14,12 +14,13 @@ use crate::cli::client::Client;
 use crate::cli::client::data::check_feature_level;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::CliError;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Dependency, Service as Wanted};
 use crate::model::compose_labels::{is_compose, is_one_off};
 use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::model::error_code::ErrorCode;
 use crate::model::network::PREDEFINED;
 
 /// What a deploy does with one service.
@@ -140,10 +141,8 @@ impl Planner<'_> {
         let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
             if is_one_off(&current.spec.labels) {
-                return Err(plain(format!(
-                    "the one-off task {} already exists",
-                    current.spec.name
-                )));
+                let message = format!("the one-off task {} already exists", current.spec.name);
+                return Err(CliError::Coded(ErrorCode::AlreadyExists.error(message)));
             }
             if stack_of(&current.spec.labels) != stack_of(&desired.spec.labels) {
                 let name = &current.spec.name;

@@ -8,6 +8,7 @@ use crate::cli::error::{CliError, error_line, plain};
 use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::error_code::ErrorCode;
 
 /// How long an import waits for the leader to list a new volume. It then prints a warning.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -131,12 +132,10 @@ impl Target {
     pub(super) fn explain(&self, error: CliError) -> CliError {
         let hostname = &self.hostname;
         match error {
-            CliError::Daemon { status: 404, message } if message == "page not found" => {
+            CliError::Daemon { status: 404, code: ErrorCode::UnknownRoute, .. } => {
                 plain(format!("{hostname} cannot export or import volumes: upgrade skep on it"))
             }
-            CliError::Daemon { status: 404, message } => {
-                CliError::Daemon { status: 404, message: format!("{message} on {hostname}") }
-            }
+            error if error.is_not_found() => error.with_suffix(&format!(" on {hostname}")),
             error => error,
         }
     }

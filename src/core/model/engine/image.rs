@@ -5,10 +5,6 @@ use super::{Empty, Labels, engine};
 
 use crate::base::collections::BTreeMap;
 
-/// The error that skep's CLI gets if no registry has resolved a tag, but the
-/// node has loaded it. That is the normal case without a registry, so the CLI does not warn.
-pub const LOADED_NOT_IN_REGISTRY: &str = "the image was loaded, and is not in a registry";
-
 /// The response header of `GET /images/get` that has the archive's size. Docker does not send it.
 pub const ARCHIVE_SIZE_HEADER: &str = "X-Skep-Archive-Size";
 

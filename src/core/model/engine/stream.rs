@@ -85,7 +85,7 @@ engine! {
 
     /// Why a stream ended early.
     ErrorDetail {
-        omit { code: i64 = "code", message: String = "message" }
+        omit { code: i64 = "code", message: String = "message", skep_code: String = "skepCode" }
     }
 }
 

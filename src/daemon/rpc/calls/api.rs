@@ -15,11 +15,12 @@ use super::relay::{Incoming, Outgoing, relay};
 use crate::base::id::NodeId;
 use crate::daemon::rpc::{RpcClient, Shared};
 use crate::host::peers::{AuthorizedCall, Connection, ConnectionError};
+use crate::model::error_code::CodedError;
 use crate::model::protocol::peer::{Call, EXEC_BYTES_MAX, ExecMessage, Refusal};
 
 impl RpcClient {
     /// Returns a socket that leads to a node's API, or the reason why there is none.
-    pub(crate) async fn connect_api(&self, node: NodeId) -> Result<Async<UnixStream>, String> {
+    pub(crate) async fn connect_api(&self, node: NodeId) -> Result<Async<UnixStream>, CodedError> {
         let (result, connected) = async_channel::bounded(1);
         self.spawn(async move |shared: Arc<Shared>| {
             let connected = dial(&shared, node, Call::Api).await.and_then(|connection| {
@@ -36,7 +37,7 @@ impl RpcClient {
                 log_chain!(debug, err, "API request to node {node}");
             }
         });
-        connected.recv().await.unwrap_or_else(|_| Err("this daemon is busy or stopping".to_owned()))
+        connected.recv().await.unwrap_or_else(|_| Err("this daemon is busy or stopping".into()))
     }
 }
 

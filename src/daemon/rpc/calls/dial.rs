@@ -11,6 +11,7 @@ use crate::base::id::NodeId;
 use crate::daemon::rpc::{RpcEvent, Shared, managers};
 use crate::host::peers::{Connection, DialError, ExpectedPeer, resolve};
 use crate::logic::mesh::RpcPaths;
+use crate::model::error_code::{CodedError, ErrorCode};
 use crate::model::protocol::peer::{Call, ManagerAddress, Refusal};
 
 /// How long a direct connection is tried alone, if a relay could also reach the node.
@@ -39,7 +40,11 @@ pub(crate) async fn address_of(shared: &Shared, node: NodeId) -> Option<String> 
 }
 
 /// Connects to a node at its best known address.
-pub(super) async fn dial(shared: &Shared, node: NodeId, call: Call) -> Result<Connection, String> {
+pub(super) async fn dial(
+    shared: &Shared,
+    node: NodeId,
+    call: Call,
+) -> Result<Connection, CodedError> {
     dial_at(shared, node, &address_of(shared, node).await.ok_or(NO_ADDRESS)?, call).await
 }
 
@@ -51,7 +56,7 @@ pub(super) async fn dial_at(
     node: NodeId,
     address: &str,
     call: Call,
-) -> Result<Connection, String> {
+) -> Result<Connection, CodedError> {
     let (responder, response) = async_channel::bounded(1);
     shared.send_event(RpcEvent::RelayPaths { node, address: address.to_owned(), responder }).await;
     let Ok(RpcPaths { direct, mut relays }) = response.recv().await else {
@@ -82,16 +87,16 @@ async fn dial_relayed(
     node: NodeId,
     relays: &[(NodeId, SocketAddr)],
     call: Call,
-) -> Result<Connection, String> {
+) -> Result<Connection, CodedError> {
     let mut failure = None;
     for (relay, address) in relays {
         match Box::pin(shared.endpoint.dial_relayed(*address, *relay, node, call)).await {
             Ok(dialled) => return Ok(dialled.connection),
-            Err(err @ DialError::Refused { .. }) => return Err(error_chain::format(&err)),
+            Err(err @ DialError::Refused { .. }) => return Err(error_chain::format(&err).into()),
             Err(err) => failure = failure.or_else(|| Some(error_chain::format(&err))),
         }
     }
-    Err(failure.unwrap_or_else(|| "no manager relays for it".to_owned()))
+    Err(failure.unwrap_or_else(|| "no manager relays for it".to_owned()).into())
 }
 
 /// Connects to a node, trying each IP that `address` resolves to.
@@ -100,13 +105,13 @@ async fn dial_direct(
     node: NodeId,
     address: &str,
     call: Call,
-) -> Result<Connection, String> {
+) -> Result<Connection, CodedError> {
     let mut failure = NO_ADDRESS.to_owned();
     for address in resolve(address).await.map_err(|err| error_chain::format(&err))? {
         match Box::pin(shared.endpoint.dial(address, ExpectedPeer::Member(node), call)).await {
             Ok(dialled) => return Ok(dialled.connection),
             Err(DialError::Refused { refusal: Refusal::NoSuchCall, .. }) => {
-                return Err("it runs an older release; upgrade it".to_owned());
+                return Err(ErrorCode::UnknownRoute.error("it runs an older release; upgrade it"));
             }
             // The errors' own texts are meant for a call to a manager.
             Err(DialError::ConnectTimeout { .. }) => {
@@ -118,5 +123,5 @@ async fn dial_direct(
             Err(err) => failure = error_chain::format(&err),
         }
     }
-    Err(failure)
+    Err(failure.into())
 }

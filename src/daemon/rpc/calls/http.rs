@@ -134,7 +134,7 @@ impl RpcClient {
         &self,
         node: NodeId,
     ) -> Result<UnixStream, PassError> {
-        let socket = block_on(self.connect_api(node)).map_err(PassError::Busy)?;
+        let socket = block_on(self.connect_api(node)).map_err(|it| PassError::Busy(it.message))?;
         let request = post("/skep/volume-transfer").header("connection", "Upgrade");
         let upgrade = async {
             let response = exchange(socket, request.header("upgrade", "tcp"));

@@ -111,7 +111,7 @@ async fn fetch(
     let outcome = async {
         let mut connection = match dial(&shared, node, Call::Logs).await {
             Ok(connection) => connection,
-            Err(reason) => return LogMessage::Failed(reason),
+            Err(error) => return LogMessage::Failed(error.message),
         };
         match relay(&mut connection, request, &messages).await {
             Ok(()) => LogMessage::Finished,

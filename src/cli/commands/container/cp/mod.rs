@@ -27,6 +27,7 @@ use crate::cli::error::{CliError, error_line, plain};
 use crate::cli::json;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat};
+use crate::model::error_code::ErrorCode;
 
 /// Symbolic links followed at a local destination before it counts as a loop.
 const LINKS_MAX: usize = 40;
@@ -223,9 +224,7 @@ impl Remote<'_> {
             response => response,
         };
         match response {
-            Err(CliError::Daemon { status: 404, message }) if message.starts_with("Could not") => {
-                Ok(None)
-            }
+            Err(error) if error.code() == ErrorCode::FileNotFound => Ok(None),
             response => path_stat(&response?).map(Some),
         }
     }

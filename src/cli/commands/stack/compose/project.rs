@@ -39,7 +39,7 @@ impl Deployed {
                 (Ok(file), _) => {
                     (file.root.str_at("name").unwrap_or_default().to_owned(), Some(file))
                 }
-                (Err(error), Some(name)) if is_missing_file(&error) => (name, None),
+                (Err(CliError::NoComposeFile(_)), Some(name)) => (name, None),
                 (Err(error), _) => {
                     return Err(plain(format!(
                         "{error}\nThis command also works without the file: name the project with -p."
@@ -61,13 +61,13 @@ impl Deployed {
     pub(super) fn read_external_volumes(&mut self, files: &LoadOptions) -> Result<(), CliError> {
         let file = match self.file.is_none().then(|| load::load(files)) {
             Some(Ok(file)) => file,
-            Some(Err(error)) if !is_missing_file(&error) => {
+            Some(Err(CliError::NoComposeFile(_))) | None => return Ok(()),
+            Some(Err(error)) => {
                 return Err(plain(format!(
                     "{error}\nThis file may declare external volumes: correct it, or omit -v. If it is \
                      another project's, use a directory without a Compose file."
                 )));
             }
-            Some(Err(_)) | None => return Ok(()),
         };
         let volumes = file.root.entries_at("volumes").filter(|it| it.1.get("external").is_some());
         self.external_volumes
@@ -88,10 +88,6 @@ impl Deployed {
         let regular = self.services.iter().filter(|it| !is_one_off(&it.spec.labels));
         regular.filter(|it| self.selects(key_of(&it.spec))).collect()
     }
-}
-
-fn is_missing_file(error: &CliError) -> bool {
-    error.to_string().contains("no Compose file found")
 }
 
 /// Loads and translates the files, which must have the services `keys`.

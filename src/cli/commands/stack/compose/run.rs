@@ -28,6 +28,7 @@ use crate::cli::error::{CliError, plain};
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 use crate::model::engine::volume::BindClaim;
+use crate::model::error_code::ErrorCode;
 use crate::model::local_data::DataLabels;
 use crate::model::name::NAME_BYTES_MAX;
 
@@ -97,8 +98,7 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(String, 
         attempts += 1;
         match deploy(ctx, extended, &options) {
             Err(error)
-                if attempts < NAME_ATTEMPTS_MAX
-                    && error.to_string().contains(" already exists") => {}
+                if attempts < NAME_ATTEMPTS_MAX && error.code() == ErrorCode::AlreadyExists => {}
             result => return result.map(|()| (stack.name.clone(), name)),
         }
     }
@@ -201,7 +201,7 @@ fn remove(ctx: &mut Context, project: &str, job: &Service) -> Result<(), CliErro
         let claim = BindClaim { path, service: job.spec.name.clone(), node_id: String::new() };
         match ctx.client.post("/skep/bind-claims", &claim) {
             // A concurrent command has taken the name.
-            Err(error) if error.to_string().contains("is in use") => {}
+            Err(CliError::Daemon { status: 409, .. }) => {}
             result => drop(result?),
         }
     }

@@ -191,8 +191,11 @@ fn release_lost(
         return Ok(());
     }
     ctx.print_line(&format!("Releasing volume {} on {}", copy.name, copy.node_label()))?;
+    let is_claimed = |it: &ClusterVolume| it.name == copy.name && it.claimed;
+    let list = || ctx.client.get::<ClusterVolumeList>("/skep/volumes");
     match ctx.client.post_empty(&format!("/skep{path}/release")) {
-        Err(error) if error.to_string().contains("has no claim") => Ok(()),
+        // The node's report of the removal may have ended the claim already.
+        Err(_) if !list()?.volumes.iter().any(is_claimed) => Ok(()),
         result => result.map(drop),
     }
 }
@@ -201,7 +204,7 @@ fn delete(client: &Client, name: &str) -> Result<(), CliError> {
     let start = Instant::now();
     loop {
         match client.delete(&format!("/volumes/{}", encode(name))) {
-            Err(error) if error.to_string().contains("in use") && start.elapsed() < TIMEOUT => {
+            Err(CliError::Daemon { status: 409, .. }) if start.elapsed() < TIMEOUT => {
                 std::thread::sleep(POLL_INTERVAL)
             }
             Err(error) if !error.is_not_found() => return Err(error),
