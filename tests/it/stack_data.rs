@@ -252,9 +252,9 @@ fn a_release_needs_a_choice_between_copies_and_an_old_copy_can_be_removed() {
 
     // pi2 still has the exited container.
     run(manager, "volume rm --node pi2 app_a");
-    run(manager, "volume rm app_a");
+    run(manager, "volume rm --node self app_a");
     wait_listed(manager, "app_a@pi3");
-    assert!(fails(manager, "volume rm app_a").contains("The volume is on pi3"));
+    assert!(fails(manager, "volume rm app_a").contains("in use by service app_db on pi3"));
 }
 
 #[test]

@@ -52,6 +52,13 @@ pub(super) fn authorize(
     if access == Access::ReadOnly && route == Route::NotFound {
         return Ok(Destination::Local);
     }
+    // The client has chosen the node, so a manager must not look for the volume elsewhere.
+    if (node.is_some() || access == Access::Peer)
+        && matches!(route, Route::Volume(_) | Route::VolumeRemove(_))
+    {
+        let (path, query) = head.target.split_once('?').unwrap_or((&head.target, ""));
+        head.target = format!("{path}?local=1&{query}");
+    }
     if let Some(node) = node {
         return match shared.api.engine.swarm() {
             SwarmState::Active { node: local, .. } if local == node => Ok(Destination::Local),

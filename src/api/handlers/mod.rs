@@ -33,6 +33,7 @@ mod top;
 pub(super) mod usage;
 mod volume;
 mod volume_archive;
+mod volume_elsewhere;
 mod volume_move;
 
 use std::sync::Arc;
@@ -132,7 +133,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ImagesPrune => image::prune(engine, request),
         Route::Distribution(name) => image::distribution(api, name, request),
         Route::Volumes => volume::list(engine, request),
-        Route::Volume(name) => volume::inspect(engine, name),
+        Route::Volume(name) => volume::inspect(engine, name, request),
         Route::VolumeCreate => volume::create(engine, request),
         Route::VolumeRemove(name) => volume::remove(engine, name, request),
         Route::VolumeExport(name) => volume_archive::export(api, name, request),

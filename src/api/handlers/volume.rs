@@ -1,10 +1,12 @@
-//! Volume endpoints for this node: list, inspect, create, remove, prune.
+//! Volume endpoints for this node: list, inspect, create, remove, prune. On a manager, inspect and
+//! remove also cover other nodes, unless the parameter `local` is set.
 //!
 //! A prune keeps the volumes of exited containers, and those that the current or previous spec of a
 //! service names, on all nodes and for all slots. The filter `dangling=true` follows the same rule.
 //! Both need a manager's response: without one, a prune removes nothing and reports the cause.
 
 use super::prune::{self, PruneFilter};
+use super::volume_elsewhere;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
@@ -55,8 +57,17 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
 }
 
 /// `GET /volumes/{name}`.
-pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError> {
-    Ok(Reply::json(&volume(find_volume(engine, name)?)))
+pub(super) fn inspect(
+    engine: &dyn Engine,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    Ok(Reply::json(&match find_volume(engine, name) {
+        Err(error) if error.status == 404 && volume_elsewhere::applies(engine, request) => {
+            volume_elsewhere::inspect(engine, name)?.ok_or(error)?
+        }
+        own => volume(own?),
+    }))
 }
 
 /// `GET /skep/data`.
@@ -98,9 +109,22 @@ pub(super) fn remove(
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
+    if name.contains('/') {
+        return Err(ApiError::invalid(format!(
+            "{name:?} is a path, and skep never deletes a bind source: delete it yourself on the \
+             node that 'skep volume ls --binds' shows"
+        )));
+    }
     let force = request.query.flag("force");
-    match find_volume(engine, name) {
+    let own = match find_volume(engine, name) {
+        Err(error) if error.status != 404 => return Err(error),
+        own => own,
+    };
+    let was_elsewhere = volume_elsewhere::applies(engine, request)
+        && volume_elsewhere::remove(engine, name, own.is_ok())?;
+    match own {
         Ok(_) => _ = destroy(engine, name, force)?,
+        Err(_) if was_elsewhere => {}
         Err(_) if force => engine.volume_data()?.remove_staging_copy(name)?,
         Err(error) => return Err(error),
     }
@@ -194,6 +218,6 @@ pub(super) fn volume(volume: Volume) -> json::Volume {
         scope: "local".to_owned(),
         options: volume.options,
         created_at: volume.created.to_string(),
-        usage_data: None,
+        ..json::Volume::default()
     }
 }

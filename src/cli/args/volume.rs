@@ -182,7 +182,7 @@ pub struct Rm {
     /// force the removal of one or more volumes
     #[argh(switch, short = 'f')]
     pub force: bool,
-    /// the node to remove them from (default: this one)
+    /// the node to remove them from (default: the one with the only copy)
     #[argh(option, arg_name = "string")]
     pub node: Option<String>,
     #[argh(positional)]

@@ -7,7 +7,7 @@ use crate::cli::client::{Client, encode};
 use crate::cli::commands::service::flags::labels;
 use crate::cli::commands::service::update::warn;
 use crate::cli::context::{Context, confirm};
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::{CliError, error_line, plain};
 use crate::cli::json;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
@@ -17,10 +17,11 @@ use crate::model::engine::node::Node;
 use crate::model::engine::standby::Standby;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{
-    ClusterVolume, ClusterVolumeList, Volume, VolumeCreate, VolumeList, VolumesPruneReport,
+    ClusterVolume, ClusterVolumeList, STATUS_NODE, Volume, VolumeCreate, VolumeList,
+    VolumesPruneReport,
 };
 
-/// How long an error message waits for the list of other copies, as without a quorum.
+/// How long a note waits for the list of other nodes' volumes, as without a quorum.
 const LOOKUP_TIMEOUT_SECS: u64 = 2;
 
 const LISTING: Listing<'_> = Listing {
@@ -85,7 +86,14 @@ fn create(args: Create, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
-    let get = |name: &str| ctx.client.get_text(&format!("/volumes/{}", encode(name)));
+    let get = |name: &str| {
+        let text = ctx.client.get_text(&format!("/volumes/{}", encode(name)))?;
+        let volume: Volume = json::decode(&text)?;
+        if let Some(node) = volume.status.get(STATUS_NODE) {
+            error_line(&format!("Volume {name} and its mount point are on {node}."))?;
+        }
+        Ok(text)
+    };
     let (text, errors) = format::inspect_all("Volume", &args.volumes, args.format.as_deref(), get)?;
     ctx.print(&text)?;
     format::report_errors(ctx, &errors)
@@ -97,7 +105,8 @@ fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let mut volumes = listed.volumes;
     volumes.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     let rows: Vec<Row> = volumes.iter().map(volume_row).collect();
-    ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+    ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)?;
+    mention_other_nodes(ctx)
 }
 
 fn volume_row(volume: &Volume) -> Row {
@@ -166,7 +175,8 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
         filters = filters.with("all", "true");
     }
     let bytes = prune_matching(&filters, ctx)?;
-    ctx.print_line(&format!("Total reclaimed space: {}", human_size(bytes)))
+    ctx.print_line(&format!("Total reclaimed space: {}", human_size(bytes)))?;
+    mention_other_nodes(ctx)
 }
 
 /// Prunes volumes, lists them and returns the bytes freed.
@@ -188,17 +198,11 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
         Some(node) => client_for(&ctx.client, node)?,
         None => ctx.client.clone(),
     };
+    let query = format!("force={}&local={}", args.force, args.node.is_some());
     let mut errors = Vec::new();
     for name in &args.volumes {
-        let force = if args.force { "?force=1" } else { "" };
-        match client.delete(&format!("/volumes/{}{force}", encode(name))) {
+        match client.delete(&format!("/volumes/{}?{query}", encode(name))) {
             Ok(_) => ctx.print_line(name)?,
-            Err(error) if error.is_not_found() => {
-                errors.push(format!(
-                    "{error}{}",
-                    other_copies(&ctx.client, name).unwrap_or_default()
-                ));
-            }
             Err(error) => errors.push(error.to_string()),
         }
     }
@@ -214,12 +218,22 @@ fn client_for(client: &Client, node: &str) -> Result<Client, CliError> {
     Ok(client.on_node(&client.get::<Node>(&format!("/nodes/{}", encode(node)))?.id))
 }
 
-/// Names the nodes that have a volume, if the daemon is a manager.
-fn other_copies(client: &Client, name: &str) -> Option<String> {
-    let listed: ClusterVolumeList = client.get_within("/skep/volumes", LOOKUP_TIMEOUT_SECS).ok()?;
-    let copies = listed.volumes.iter().filter(|it| it.name == name && it.node_state != "removed");
-    let nodes: Vec<_> = copies.map(|copy| copy.node_name.as_str()).collect();
-    (!nodes.is_empty()).then(|| {
-        format!("\nThe volume is on {}: run 'skep volume rm --node NODE {name}'", nodes.join(", "))
-    })
+/// Names the other nodes that have volumes, if the daemon is a manager and has a leader.
+fn mention_other_nodes(ctx: &mut Context) -> Result<(), CliError> {
+    ctx.flush()?;
+    let listed = ctx.client.get_within::<ClusterVolumeList>("/skep/volumes", LOOKUP_TIMEOUT_SECS);
+    let Ok((listed, info)) = listed.and_then(|it| Ok((it, ctx.client.brief_info()?))) else {
+        return Ok(());
+    };
+    let others = listed.volumes.iter().filter(|it| it.node_id != info.swarm.node_id);
+    let mut nodes: Vec<_> = others.map(ClusterVolume::node_label).collect();
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    nodes.sort();
+    nodes.dedup();
+    let nodes = nodes.join(", ");
+    ctx.print_error(&format!(
+        "The volumes on {nodes} are not included: see 'skep volume ls --cluster'."
+    ))
 }

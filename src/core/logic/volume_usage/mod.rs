@@ -1,6 +1,7 @@
 //! Which services use which volumes on which nodes, for listings, warnings and pruning.
 
 pub mod problems;
+pub mod removal;
 mod warnings;
 
 use crate::base::collections::{BTreeMap, BTreeSet};

@@ -301,3 +301,32 @@ fn problems_name_a_tmpfs_group_that_its_claims_have_split() {
         assert!(lines.iter().all(|it| it.contains("'skep volume move web pi1'")), "{lines:?}");
     }
 }
+
+#[test]
+fn a_removal_leaves_no_copy_that_a_service_would_use() {
+    // pi1 is the manager, and pi2 has the volume.
+    for (facts, expected) in [
+        ("", Ok(Some(PI2))),
+        ("claimed", Ok(Some(PI2))),
+        ("released", Ok(Some(PI2))),
+        ("mounted", Err("'skep service rm db'")),
+        ("own claimed", Err("self data' or 'skep volume rm --node pi2 data' (the current data)")),
+        ("down", Err("'skep volume release data'")),
+        ("own down claimed", Err("'skep volume release data'")),
+        ("own down released", Ok(None)),
+    ] {
+        let has = |fact| facts.split(' ').any(|it| it == fact);
+        let mut view = view(vec![service(1, "db", if has("mounted") { "data" } else { "x" }, &[])]);
+        if has("claimed") {
+            claim(&mut view, "data", "db", PI2);
+        }
+        if has("released") {
+            view.volumes.entry("data".into()).or_default().release(PI2);
+        }
+        let others = [(copies(&view).remove(1), !has("down"))];
+        match (removal::target(&view, has("own"), &others), expected) {
+            (Err(error), Err(remedy)) => assert!(error.contains(remedy), "{facts}: {error}"),
+            (found, _) => assert_eq!(found, expected.map_err(str::to_owned), "{facts}"),
+        }
+    }
+}

@@ -9,6 +9,9 @@ pub const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
 /// Maximum payload of a frame in an export, a multiple of tar's block size. The CLI refuses more.
 pub const EXPORT_FRAME_BYTES_MAX: u32 = 64 << 10;
 
+/// The key in [`Volume::status`] that names the node, if a manager describes another node's volume.
+pub const STATUS_NODE: &str = "Node";
+
 /// The values of [`DataStatus::kind`]. A named pipe counts as a socket.
 pub const KIND_DIRECTORY: &str = "directory";
 pub const KIND_FILE: &str = "file";
@@ -26,7 +29,7 @@ engine! {
             scope: String,
             options: Labels,
         }
-        omit { created_at: String, usage_data: Option<UsageData> }
+        omit { created_at: String, status: Labels, usage_data: Option<UsageData> }
     }
 
     /// A volume's size and the number of containers that use it; −1 means unknown.

@@ -24,7 +24,7 @@ use crate::model::engine::container::{ContainerInspect, ContainerSummary};
 use crate::model::engine::event::EventMessage;
 use crate::model::engine::standby::{RestorePoint, Standby};
 use crate::model::engine::task::PullStatus;
-use crate::model::engine::volume::DataStatus;
+use crate::model::engine::volume::{DataStatus, Volume};
 
 /// Size limits of a node's pulls, of its containers, and of an event or an error. A larger response
 /// is an error.
@@ -34,6 +34,10 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// How long a node may take to list its restore points. The leader gets twice as long.
 const POINTS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a node may take to describe a volume, and to delete its files.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// How long the leader may take to send its store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,6 +122,19 @@ impl RpcClient {
         Ok(serde_json::from_slice(&body)?)
     }
 
+    /// Blocks.
+    pub(crate) fn inspect_volume(&self, node: NodeId, name: &str) -> io::Result<Volume> {
+        let request = Request::get(&*format!("/volumes/{}", encode(name)));
+        let body = block_on(self.fetch(node, request, LINE_BYTES_MAX, INSPECT_TIMEOUT))?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// Blocks.
+    pub(crate) fn remove_volume(&self, node: NodeId, name: &str) -> io::Result<()> {
+        let request = Request::delete(&*format!("/volumes/{}", encode(name)));
+        block_on(self.fetch(node, request, 0, REMOVE_TIMEOUT)).map(drop)
+    }
+
     /// The manager's current store, as a snapshot. Blocks.
     pub(in crate::daemon) fn store(&self, manager: NodeId) -> io::Result<Vec<u8>> {
         let request = Request::get("/skep/store");
@@ -178,7 +195,12 @@ impl RpcClient {
             return Ok(response);
         }
         let error: ErrorBody = serde_json::from_slice(&response.line().await?)?;
-        Err(io::Error::other(error.message))
+        let kind = match response.status {
+            StatusCode::NOT_FOUND => io::ErrorKind::NotFound,
+            StatusCode::CONFLICT => io::ErrorKind::ResourceBusy,
+            _ => io::ErrorKind::Other,
+        };
+        Err(io::Error::new(kind, error.message))
     }
 }
 

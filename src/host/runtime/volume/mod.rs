@@ -373,7 +373,7 @@ impl Volumes {
         if !requested.is_empty() && *requested != options {
             return Err(RuntimeError::Volume(format!(
                 "volume {name} exists on this node with other driver options: use another name, or \
-                 remove it with 'skep volume rm {name}'"
+                 remove it with 'skep volume rm --node self {name}'"
             )));
         }
         Ok(options)

@@ -125,7 +125,7 @@ impl Volumes {
         if state.is_some_and(|state| matches!(state.phase, Phase::Frozen { .. })) {
             return Err(RuntimeError::Volume(format!(
                 "remove {name}: volume is in use by a move; if 'skep volume move --list' shows \
-                 that the move has ended, use --force"
+                 that the move has ended, use --force with --node"
             )));
         }
         Ok(())
@@ -159,7 +159,7 @@ impl Volumes {
                 Phase::Verified { .. } => {
                     return Err(RuntimeError::Unavailable(format!(
                         "volume {name} is being moved to this node; if that move was cancelled, \
-                         run 'skep volume rm --force {name}' on this node"
+                         run 'skep volume rm --force --node self {name}' on this node"
                     )));
                 }
                 Phase::Published => drop(table.memories.remove(name)),

@@ -95,7 +95,7 @@ impl Session<'_> {
             _ => {
                 return Err(refusal(
                     "the volume was kept, because it may have changed after it was copied; check \
-                     it, and remove it with 'skep volume rm' on that node",
+                     it, and remove it with 'skep volume rm --node self' on that node",
                 ));
             }
         };

@@ -103,7 +103,7 @@ impl Session<'_> {
         {
             return Err(refusal(&format!(
                 "a volume of that name already exists and is not empty; if you no longer need it, \
-                 run 'skep volume rm {}' on that node",
+                 run 'skep volume rm --node self {}' on that node",
                 self.name
             )));
         }

@@ -1,0 +1,61 @@
+//! Which copy `volume rm` removes on a manager if the user names no node.
+//!
+//! **Invariant:** after a removal succeeds, no copy remains that a service would use.
+
+use super::{VolumeCopy, image_path, is_image_volume_of, patterns};
+use crate::base::id::NodeId;
+use crate::logic::manager::io::View;
+
+/// Returns the other node whose copy to remove, or `None` if only the manager is concerned.
+/// `others` are the copies on other nodes, each with whether its node has responded.
+///
+/// # Errors
+/// With the remedy, if a copy would remain or a service needs the other node's.
+pub fn target(
+    view: &View,
+    has_own_copy: bool,
+    others: &[(VolumeCopy, bool)],
+) -> Result<Option<NodeId>, String> {
+    let is_released = |copy: &VolumeCopy| {
+        view.volumes.get(&copy.name).is_some_and(|record| record.is_released(copy.node))
+    };
+    if let Some((copy, _)) = others.iter().find(|(copy, responds)| !responds && !is_released(copy))
+    {
+        let (name, host) = (&copy.name, &copy.node_name);
+        return Err(format!(
+            "it is on {host}, which cannot be reached: repeat this command when the node is back, \
+             or give that copy up with 'skep volume release {name}'"
+        ));
+    }
+    let copies: Vec<_> = others.iter().filter(|it| it.1).map(|it| &it.0).collect();
+    let Some(VolumeCopy { name, node, node_name: host, .. }) = copies.first() else {
+        return Ok(None);
+    };
+    let command = |host: &str| format!("'skep volume rm --node {host} {name}'");
+    if has_own_copy || copies.len() > 1 {
+        let is_claimed =
+            view.volumes.get(name).zip(view.node).is_some_and(|(it, own)| it.is_claimed_on(own));
+        let own = has_own_copy.then_some(("self", is_claimed));
+        let all = own.into_iter().chain(copies.iter().map(|it| (&*it.node_name, it.claimed)));
+        let note = |is_claimed| if is_claimed { " (the current data)" } else { "" };
+        let commands: Vec<_> =
+            all.map(|(host, is_claimed)| command(host) + note(is_claimed)).collect();
+        return Err(format!("several nodes have a copy: choose with {}", commands.join(" or ")));
+    }
+    let path = image_path(view, name);
+    let user = view.services.iter().find(|it| {
+        patterns(view, it, &it.spec, *node).iter().any(|pattern| pattern.matches(name))
+            || is_image_volume_of(it.spec.name.as_str(), name, &path)
+    });
+    if let Some(service) = user.map(|it| &it.spec.name) {
+        return Err(format!(
+            "volume is in use by service {service} on {host}: first run 'skep service rm {service}', \
+             or stop the service and run {}",
+            command(host)
+        ));
+    }
+    if view.standbys.iter().any(|it| it.covers(name)) {
+        return Err(format!("it has a standby copy: first run 'skep volume standby rm {name}'"));
+    }
+    Ok(Some(*node))
+}
