@@ -18,7 +18,7 @@ fn data(node: &Node, volume: &str) -> PathBuf {
     node.data_root().join("volumes").join(volume).join("_data")
 }
 
-fn copy_tree(from: &Path, to: &Path) {
+pub(super) fn copy_tree(from: &Path, to: &Path) {
     run_checked(Command::new("rm").arg("-rf").arg(to));
     run_checked(Command::new("cp").arg("-a").arg(from).arg(to));
 }

@@ -22,6 +22,7 @@ mod compose;
 mod container_names;
 mod containers;
 mod damaged_files;
+mod data_kinds;
 mod data_safety;
 mod diagnosis;
 mod discovery;

@@ -1,0 +1,158 @@
+//! A cluster in which every node has its own disk and project folder, at the same paths.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::busybox::{archive, busybox_archive};
+use crate::cluster::{Cluster, task_nodes};
+use crate::crash_recovery::power_cut;
+use crate::node::{CommandOutput, Node, quoted_skep, run_checked};
+
+pub(super) const PI1: usize = 0;
+pub(super) const PI2: usize = 1;
+pub(super) const PI3: usize = 2;
+
+/// The nodes pi1, pi2, …. In commands and Compose files, `~` stands for the mount point of a node's
+/// disk. Commands run in the project folder `~/app`.
+pub(super) struct Site {
+    pub(super) cluster: Cluster,
+    /// The node on which commands run.
+    pub(super) manager: usize,
+    home: String,
+}
+
+impl Site {
+    /// pi1 is the manager, and the others are workers.
+    pub(super) fn new(count: usize) -> Self {
+        Self::from_nodes((0..count).map(|_| Node::start()).collect())
+    }
+
+    pub(super) fn from_nodes(mut nodes: Vec<Node>) -> Self {
+        let home = nodes[PI1].dir.join("home").display().to_string();
+        fs::create_dir(&home).unwrap();
+        for (n, node) in nodes.iter_mut().enumerate() {
+            let (disk, text) = (node.dir.join("disk"), node.dir.join("wrapper.txt"));
+            fs::create_dir_all(disk.join("app")).unwrap();
+            let script = format!(
+                "#!/bin/sh\nexec unshare --mount --uts sh -ec 'echo pi{} >/proc/sys/kernel/hostname; \
+                 mount --bind {} {home}; cd {home}/app; exec \"$0\" \"$@\"' {} \"$@\"\n",
+                n + 1,
+                disk.display(),
+                quoted_skep()
+            );
+            fs::write(&text, script).unwrap();
+            node.stop_daemon();
+            node.program = node.dir.join("wrapper");
+            // Another process writes the program, so that no thread of this one has it open.
+            run_checked(Command::new("install").arg(&text).arg(&node.program));
+            node.start_daemon();
+        }
+        let roles = vec!["worker"; nodes.len() - 1];
+        let site =
+            Self { cluster: Cluster::from_nodes(nodes).into_swarm(&roles), manager: PI1, home };
+        site.load_images();
+        site
+    }
+
+    /// Loads `plain`, and `db`, which declares `/data` as a `VOLUME`.
+    fn load_images(&self) {
+        let (dir, tarball) = (&self.node().dir, self.node().dir.join("image.tar"));
+        busybox_archive(&tarball, "plain:latest", dir);
+        for (name, volumes) in [("plain:latest", json!({})), ("db:latest", json!({"/data": {}}))] {
+            let config = json!({
+                "Cmd": ["sleep", "1000"], "Env": ["PATH=/bin"], "StopSignal": "SIGKILL",
+                "Volumes": volumes,
+            });
+            archive(&tarball, name, &dir.join("busybox-root"), &config);
+            for node in &self.cluster.nodes {
+                node.ok(&["image", "load", "-q", "-i", tarball.to_str().unwrap()]);
+            }
+        }
+    }
+
+    pub(super) fn node(&self) -> &Node {
+        &self.cluster.nodes[self.manager]
+    }
+
+    pub(super) fn expand(&self, text: &str) -> String {
+        text.replace('~', &self.home)
+    }
+
+    /// Where the test finds a node's volume, or its path that starts with `~/`.
+    pub(super) fn path(&self, n: usize, name: &str) -> PathBuf {
+        let node = &self.cluster.nodes[n];
+        match name.strip_prefix("~/") {
+            Some(path) => node.dir.join("disk").join(path),
+            None => node.data_root().join("volumes").join(name).join("_data"),
+        }
+    }
+
+    pub(super) fn put(&self, n: usize, path: &str, content: &str) {
+        let path = self.path(n, path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+
+    /// Writes a Compose file with services that are given as `NAME: KEYS`.
+    pub(super) fn compose_file(&self, services: &[impl AsRef<str>]) {
+        let mut text = "volumes: {data: , dta: , logs: , cache: }\nservices:\n".to_owned();
+        for service in services {
+            let (name, keys) = service.as_ref().split_once(": ").unwrap();
+            text += &format!("  {name}: {{restart: always, pull_policy: never, {keys}}}\n");
+        }
+        self.put(self.manager, "~/app/compose.yaml", &self.expand(&text));
+    }
+
+    /// Runs `skep LINE` in a shell, and confirms any question.
+    pub(super) fn try_run(&self, line: &str) -> CommandOutput {
+        let (node, script) = (self.node(), format!("exec \"$0\" {}", self.expand(line)));
+        let mut command = node.command("timeout");
+        command.args(["120", "sh", "-c", &script]).arg(&node.program).stdin(node.input(b"y\n"));
+        CommandOutput::from_output(command.output().unwrap())
+    }
+
+    #[track_caller]
+    pub(super) fn run(&self, line: &str) -> CommandOutput {
+        let output = self.try_run(line);
+        assert_eq!(output.code, 0, "{line}: {output:?}");
+        output
+    }
+
+    /// Returns the error of a command that must fail.
+    #[track_caller]
+    pub(super) fn fails(&self, line: &str) -> String {
+        let output = self.try_run(line);
+        assert_eq!(output.code, 1, "{line}: {output:?}");
+        output.err
+    }
+
+    /// The first command in a message that starts with `verb` and has `name` as an argument.
+    #[track_caller]
+    pub(super) fn remedy(&self, message: &str, verb: &str, name: &str) -> String {
+        let name = self.expand(name);
+        let mut commands = message.split("'skep ").skip(1).filter_map(|it| it.split('\'').next());
+        let found = commands.find(|it| it.starts_with(verb) && it.split(' ').any(|it| it == name));
+        found.unwrap_or_else(|| panic!("no 'skep {verb}' for {name} in: {message}")).to_owned()
+    }
+
+    pub(super) fn wait_on(&self, service: &str, n: usize) {
+        let (name, expected) = (format!("app_{service}"), [self.cluster.id(n)]);
+        let is_there = || (task_nodes(self.node(), &name) == expected).then_some(());
+        self.node().wait(&format!("{name} runs on pi{}", n + 1), is_there);
+    }
+
+    /// Reads a file in the service's container.
+    #[track_caller]
+    pub(super) fn read(&self, service: &str, path: &str) -> String {
+        self.run(&format!("compose exec -T {service} cat {path}")).out
+    }
+
+    /// Cuts a worker's power, and waits until it is down.
+    pub(super) fn switch_off(&mut self, n: usize) {
+        power_cut(&mut self.cluster.nodes[n]);
+        self.cluster.wait_state(self.manager, n, "down");
+    }
+}

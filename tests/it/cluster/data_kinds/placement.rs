@@ -1,0 +1,73 @@
+//! Where `compose up` starts new services, and how configuration follows one that has moved.
+
+use super::fixture::{PI1, PI2, Site};
+use crate::cluster::task_nodes;
+use crate::node::CommandOutput;
+
+#[test]
+fn configuration_follows_a_moved_service() {
+    let site = Site::new(2);
+    let up = |extra: &str| {
+        site.compose_file(&[format!(
+            "db: image: db, volumes: [./data:/data, ./app.conf:/app.conf, {extra}]"
+        )]);
+        site.run("compose up -d");
+    };
+    site.put(PI1, "~/app/app.conf", "first");
+    up("");
+    site.run("volume move ./data pi2");
+    assert_eq!(site.read("db", "/app.conf"), "first");
+
+    site.put(PI1, "~/app/app.conf", "edited");
+    up("");
+    assert_eq!(site.read("db", "/app.conf"), "edited");
+    site.put(PI1, "~/app/extra.conf", "added");
+    up("./extra.conf:/extra.conf:ro");
+    assert_eq!(site.read("db", "/extra.conf"), "added");
+    site.wait_on("db", PI2);
+}
+
+#[test]
+fn services_that_refer_to_their_host_start_on_the_deploying_node() {
+    let site = Site::new(2);
+    // The scheduler would prefer pi2, which has fewer tasks.
+    let load =
+        "load: image: plain, deploy: {replicas: 3, placement: {constraints: [node.role==manager]}}";
+    site.compose_file(&[load]);
+    site.run("compose up -d");
+    std::fs::create_dir(site.path(PI1, "~/empty")).unwrap();
+    site.compose_file(&[
+        load,
+        "path: image: plain, volumes: ['~/empty:/config']",
+        "network: image: plain, network_mode: host",
+        "gateway: image: plain, extra_hosts: ['host.docker.internal:host-gateway']",
+    ]);
+    let up = site.run("compose up -d");
+    for service in ["path", "network", "gateway"] {
+        assert_placed(&site, &up, service, PI1);
+    }
+}
+
+#[test]
+fn the_new_volumes_of_a_project_share_a_node() {
+    let site = Site::new(2);
+    site.compose_file(&[
+        "a: image: plain, volumes: [data:/data]",
+        "b: image: plain, volumes: [cache:/data]",
+        "c: image: db",
+    ]);
+    let up = site.run("compose up -d");
+    let n = if task_nodes(site.node(), "app_a") == [site.cluster.id(PI1)] { PI1 } else { PI2 };
+    for service in ["a", "b", "c"] {
+        assert_placed(&site, &up, service, n);
+    }
+}
+
+/// Checks that a service runs on node `n`, and that `up` has said so.
+fn assert_placed(site: &Site, up: &CommandOutput, service: &str, n: usize) {
+    let name = format!("app_{service}");
+    assert_eq!(task_nodes(site.node(), &name), [site.cluster.id(n)], "{name}: {up:?}");
+    let (start, end) = (format!("Service {name} "), format!(" on pi{}", n + 1));
+    let mut lines = up.out.lines().chain(up.err.lines());
+    assert!(lines.any(|it| it.starts_with(&start) && it.ends_with(&end)), "{name}: {up:?}");
+}
