@@ -62,6 +62,11 @@ pub enum RuntimeError {
     /// A volume's name, options or state.
     #[error("{0}")]
     Volume(String),
+    #[error("get {0}: no such volume")]
+    NoSuchVolume(String),
+    /// A task or a move uses the volume.
+    #[error("{0}")]
+    VolumeInUse(String),
     /// A file system or its server is unreachable or does not respond.
     #[error("{0}")]
     Unavailable(String),
@@ -85,8 +90,8 @@ impl From<RuntimeError> for HostError {
     fn from(error: RuntimeError) -> Self {
         let text = crate::base::error_chain::format(&error);
         let kind = match &error {
-            RuntimeError::Volume(_) if text.contains("no such volume") => ErrorKind::NotFound,
-            RuntimeError::Volume(_) if text.contains("volume is in use") => ErrorKind::Conflict,
+            RuntimeError::NoSuchVolume(_) => ErrorKind::NotFound,
+            RuntimeError::VolumeInUse(_) => ErrorKind::Conflict,
             RuntimeError::Volume(_) => ErrorKind::Invalid,
             RuntimeError::File { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
                 ErrorKind::NoSpace
@@ -128,6 +133,8 @@ impl RuntimeError {
             | Self::Mount { .. }
             | Self::WrongData { .. }
             | Self::Spec(_)
+            | Self::NoSuchVolume(_)
+            | Self::VolumeInUse(_)
             | Self::Volume(_) => false,
         }
     }

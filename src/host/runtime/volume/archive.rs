@@ -78,7 +78,7 @@ impl Volumes {
             return self.open_bind(name);
         }
         if self.get(name).is_none() {
-            return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
+            return Err(RuntimeError::NoSuchVolume(name.to_owned()));
         }
         self.require_directory(name)?;
         fill::resume(&self.root.join(name))?;

@@ -303,7 +303,7 @@ impl Volumes {
         self.find_or_add(name, labels, options)?;
         self.index.notify_urgent();
         let found = self.get(name);
-        found.ok_or_else(|| RuntimeError::Volume(format!("get {name}: no such volume")))
+        found.ok_or_else(|| RuntimeError::NoSuchVolume(name.to_owned()))
     }
 
     /// The directory with the content of a volume, for a task that has the volume in its list.
@@ -440,14 +440,14 @@ impl Volumes {
         self.mounter.unmount_if_unused(name)?;
         let guard = self.lock.lock();
         if self.get(name).is_none() {
-            return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
+            return Err(RuntimeError::NoSuchVolume(name.to_owned()));
         }
         self.check_not_moving(name)?;
         let users = users()?.into_iter().filter(|user| is_user(user, name));
         let users: Vec<String> = users.map(|(task, _)| task.to_string()).collect();
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
-            return Err(RuntimeError::Volume(text));
+            return Err(RuntimeError::VolumeInUse(text));
         }
         self.record_removal(name);
         let trash = self.detach(name, guard)?;

@@ -113,7 +113,7 @@ impl Volumes {
         name: &str,
     ) -> Result<(), RuntimeError> {
         if self.transfers.lock().requests.contains_key(name) {
-            return Err(RuntimeError::Volume(format!("{name}: volume is in use by a move")));
+            return Err(RuntimeError::VolumeInUse(format!("{name}: volume is in use by a move")));
         }
         Ok(())
     }
@@ -123,7 +123,7 @@ impl Volumes {
         let table = self.transfers.lock();
         let state = table.states.get(name).filter(|state| !state.is_abandoned());
         if state.is_some_and(|state| matches!(state.phase, Phase::Frozen { .. })) {
-            return Err(RuntimeError::Volume(format!(
+            return Err(RuntimeError::VolumeInUse(format!(
                 "remove {name}: volume is in use by a move; if 'skep volume move --list' shows \
                  that the move has ended, use --force with --node"
             )));
