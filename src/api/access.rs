@@ -118,6 +118,7 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::ServiceUpdate(_)
         | Route::ServiceRemove(_)
         | Route::ServiceCheck
+        | Route::DeployPlan
         | Route::ExecCreate(_)
         | Route::Exec(_)
         | Route::ExecResize(_)

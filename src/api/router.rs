@@ -75,6 +75,8 @@ pub(crate) enum Route<'a> {
     ServiceLogs(&'a str),
     /// `POST /skep/services/check`, which Docker does not have
     ServiceCheck,
+    /// `POST /skep/deploy-plan`, which Docker does not have
+    DeployPlan,
     /// `GET /skep/logs`, which Docker does not have
     MergedLogs,
     /// `GET /tasks`
@@ -339,6 +341,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "volume-transfer") => Route::VolumeTransfer,
         ("skep", "check") => Route::CheckProbes,
         ("skep", "services/check") => Route::ServiceCheck,
+        ("skep", "deploy-plan") => Route::DeployPlan,
         ("services", "create") => Route::ServiceCreate,
         ("images", "create") => Route::ImagePull,
         ("images", "load") => Route::ImageLoad,

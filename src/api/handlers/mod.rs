@@ -4,6 +4,7 @@ mod archive;
 mod backup;
 mod cluster_volume;
 pub(super) mod container;
+mod deploy_plan;
 mod diagnosis;
 mod disk_usage;
 mod events;
@@ -85,6 +86,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ServiceCreate => service::create(api, request),
         Route::ServiceUpdate(id) => service::update(api, id, request),
         Route::ServiceRemove(id) => service::remove(engine, id),
+        Route::DeployPlan => deploy_plan::plan(engine, request),
         Route::ServiceCheck => service_check::check(api, request),
         Route::MergedLogs => logs::merged_logs(api, request),
         Route::Tasks => task::list(api, request),

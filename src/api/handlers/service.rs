@@ -1,5 +1,6 @@
 //! Service endpoints: list, inspect, create, update, remove.
 
+use super::deploy_plan::update_warnings;
 use super::{registry_auth, service_data, service_image};
 use crate::api::Api;
 use crate::api::convert;
@@ -12,9 +13,7 @@ use crate::daemon::engine::Engine;
 use crate::daemon::engine::containers::check_task_spec;
 use crate::logic::manager::io as manager;
 use crate::logic::manager::io::{Command, View};
-use crate::logic::volume_usage::{
-    copy_choice_warning, dropped_data_warning, problems, start_first_warning,
-};
+use crate::logic::volume_usage::{copy_choice_warning, problems, start_first_warning};
 use crate::model::encoding::schema::required_level;
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
@@ -143,8 +142,7 @@ pub(super) fn update(
     };
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(|spec| start_first_warning(&view, spec)));
-    warnings.extend(next.and_then(|spec| copy_choice_warning(&view, spec)));
-    warnings.extend(next.and_then(|spec| dropped_data_warning(&view, service, spec)));
+    warnings.extend(next.iter().flat_map(|it| update_warnings(engine, &view, &service.spec, it)));
     if let Some(next) = spec.as_ref().map(|spec| spec.as_spec()) {
         check_task(&next.task, Some(&service.spec.task))?;
         warnings.extend(service_data::warnings(api, request, &view, Some(&service.spec), next)?);

@@ -13,7 +13,7 @@ use crate::daemon::engine::containers::check_task_spec;
 use crate::daemon::error::RequestError;
 use crate::logic::manager::io::View;
 use crate::logic::manager::preview;
-use crate::logic::volume_usage::{copy_choice_warning, start_first_warning};
+use crate::logic::volume_usage::start_first_warning;
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 
 /// Treats the spec as an update if a service has its name, and otherwise as a new service. With
@@ -45,7 +45,6 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     }
     let nodes = preview(&remaining, &update).map_err(RequestError::Refused)?;
     warnings.extend(start_first_warning(&view, &spec));
-    warnings.extend(copy_choice_warning(&view, &spec));
     let current = current.map(|service| &service.spec);
     let mut image_volumes = service_data::image_volumes(api, http_request, current, &spec)?;
     warnings.extend(service_data::image_volumes_warning(&view, current, &spec, &image_volumes));

@@ -1,5 +1,6 @@
 //! Lists and changes standby copies, and serves the restore points of this node.
 
+use super::deploy_plan::status;
 use super::{node, volume};
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
@@ -8,11 +9,14 @@ use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::daemon::engine::Engine;
 use crate::daemon::error::RequestError;
+use crate::logic::data::Catalog;
 use crate::logic::manager::io::{Command, CommandError, View};
+use crate::logic::standby::candidates;
 use crate::logic::standby::io::Status;
 use crate::model::engine::standby as json;
 use crate::model::node::NodeState;
-use crate::model::standby::{Freshness, Goal, Settings, Standby, StandbyCommand};
+use crate::model::standby::{Freshness, Goal, Standby, StandbyCommand};
+use crate::model::volume::describe;
 
 /// `GET /skep/standbys`. With `local`, a follower does not ask the leader.
 pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
@@ -65,11 +69,15 @@ fn age_of_newest_point(engine: &dyn Engine, view: &View, record: &Standby) -> Op
 
 /// `POST /skep/standbys`.
 pub(super) fn add(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let json::StandbyRequest { name, node, settings } = request.json()?;
-    let view = engine.view()?;
-    let node =
-        (!node.is_empty()).then(|| node::lookup(&view, &node).map(|it| it.id)).transpose()?;
-    send(engine, StandbyCommand::Add { name, node, settings: Settings::from(&settings) })
+    let request: json::StandbyRequest = request.json()?;
+    let (view, node) = (engine.view()?, &request.node);
+    let node = (!node.is_empty()).then(|| node::lookup(&view, node).map(|it| it.id)).transpose()?;
+    let measure =
+        |id, name: &str| smol::block_on(status(engine, &view, id, name, [true, false])).ok();
+    let command = Catalog::with_view(&view, |it| candidates::command(it, &request, node, &measure));
+    let refusal =
+        |reason| format!("cannot add a standby for {}: {reason}", describe(&request.name));
+    send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?)
 }
 
 /// `DELETE /skep/standbys/{id}`.
@@ -154,6 +162,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         id: record.id.to_string(),
         name: record.name.clone(),
         data: record.copied.data.clone(),
+        excluded: record.excluded.clone(),
         holder_id: record.copied.holder.to_string(),
         holder_name: name(record.copied.holder),
         node_id: record.node.to_string(),

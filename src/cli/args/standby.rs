@@ -28,12 +28,19 @@ pub struct Add {
     /// exit immediately instead of waiting for the first copy
     #[argh(switch, short = 'd')]
     pub detach: bool,
+    /// leave out a volume or bind source of the group; after a promotion, services get what the
+    /// standby's node has there
+    #[argh(option, arg_name = "name")]
+    pub exclude: Vec<String>,
     /// promote the copy once the volume's node has failed for this long (default 0: never)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub failover_after: Option<i64>,
     /// disk space for restore points (default 1GiB)
     #[argh(option, arg_name = "bytes", from_str_fn(value::bytes))]
     pub history_size: Option<i64>,
+    /// copy a volume or bind source that was excluded, or is large and read-only
+    #[argh(option, arg_name = "name")]
+    pub include: Vec<String>,
     /// time between two rounds of copying (default 1m)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub interval: Option<i64>,

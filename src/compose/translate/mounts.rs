@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use super::Scope;
 use super::field::{Field, octal};
-use super::{Scope, standby};
+use super::standby::Standbys;
 use crate::base::units::parse_ram;
-use crate::compose::stack::{Origin, Standby};
+use crate::compose::stack::Origin;
 use crate::model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
 use crate::model::engine::{Driver, Labels};
 use crate::model::local_data::path_volume_name;
@@ -16,9 +17,9 @@ pub(super) fn translate(
     scope: &Scope<'_>,
     service: &Field<'_>,
     key: &str,
-) -> (Vec<Mount>, Vec<PathBuf>, Vec<Standby>) {
+) -> (Vec<Mount>, Vec<PathBuf>, Standbys) {
     let mut builder =
-        Builder { scope, service: key, local_paths: Vec::new(), standbys: Vec::new() };
+        Builder { scope, service: key, local_paths: Vec::new(), standbys: Standbys::default() };
     let mut mounts: Vec<Mount> =
         service.list("volumes").iter().filter_map(|item| builder.mount(item)).collect();
     mounts.extend(service.list("tmpfs").iter().filter_map(|item| item.parse(short_tmpfs)));
@@ -35,7 +36,7 @@ struct Builder<'a> {
     scope: &'a Scope<'a>,
     service: &'a str,
     local_paths: Vec<PathBuf>,
-    standbys: Vec<Standby>,
+    standbys: Standbys,
 }
 
 impl Builder<'_> {
@@ -70,7 +71,7 @@ impl Builder<'_> {
                 });
             }
         }
-        self.standbys.extend(standby::translate(item, &mount.source));
+        self.standbys.add(item, &mount.source);
         Some(mount)
     }
 
@@ -114,7 +115,7 @@ impl Builder<'_> {
         }
         match self.scope.definition("volumes", &mount.source) {
             Some((definition, name)) => {
-                self.standbys.extend(standby::translate(&definition, &name));
+                self.standbys.add(&definition, &name);
                 mount.source = name;
                 self.apply_definition(&definition, &mut options);
             }

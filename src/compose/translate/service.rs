@@ -3,7 +3,6 @@
 use super::field::Field;
 use super::{
     Scope, addresses, build, container, defaults, deploy, mounts, networks, payloads, sharing,
-    standby,
 };
 use crate::base::collections::BTreeSet;
 use crate::compose::stack::{Condition, Defaults, Dependency, LABEL_IMAGE, ResolveImage, Service};
@@ -72,7 +71,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     let is_job = mode.replicated_job.is_some() || mode.global_job.is_some();
     let rollout = |key| deploy::update_config(&deploy.as_ref()?.get(key)?, is_job);
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
-    labels.extend(standby::failover_label(&standbys));
+    labels.extend(standbys.labels());
     let endpoint_mode =
         deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
     let restart_policy = deploy::restart_policy(field, is_job, scope.defaults);
@@ -110,7 +109,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         depends_on,
         resolve_image,
         local_paths,
-        standbys,
+        standbys: standbys.requested,
         shared_binds,
         build,
         is_built,

@@ -6,18 +6,42 @@ use crate::compose::node::Value;
 use crate::compose::stack::Standby;
 use crate::model::engine::standby::{StandbyRequest, StandbySettings};
 use crate::model::lease::{LABEL_FAILOVER_AFTER, format_span};
-use crate::model::standby::Settings;
+use crate::model::protocol::delivery::clean_path;
+use crate::model::standby::{LABEL_EXCLUDE, Settings};
+use crate::model::volume::is_bind;
 
-/// The standby that `owner` asks for. `name` is its volume or bind source.
-pub(super) fn translate(owner: &Field<'_>, name: &str) -> Option<Standby> {
-    let extensions = owner.get("x-skep")?;
-    let field = extensions.get("standby")?;
-    if field.children().is_empty()
-        && !matches!(field.node.value, Value::Map(_) | Value::Null)
-        && !extensions.flag("standby")
-    {
-        return None;
+/// What the mounts of one service ask for.
+#[derive(Default)]
+pub(super) struct Standbys {
+    pub requested: Vec<Standby>,
+    excluded: Vec<String>,
+}
+
+impl Standbys {
+    /// Reads the key of a mount or a volume. `name` is its volume or bind source.
+    pub(super) fn add(&mut self, owner: &Field<'_>, name: &str) {
+        let Some(extensions) = owner.get("x-skep") else { return };
+        let Some(field) = extensions.get("standby") else { return };
+        let has_options =
+            !field.children().is_empty() || matches!(field.node.value, Value::Map(_) | Value::Null);
+        if has_options || extensions.flag("standby") {
+            self.requested.push(translate(&field, name));
+        } else {
+            self.excluded.push(if is_bind(name) { clean_path(name) } else { name.to_owned() });
+        }
     }
+
+    /// The labels with the excluded mounts, and the one that gives the service's first task its lease.
+    pub(super) fn labels(&self) -> impl Iterator<Item = (String, String)> {
+        let delay = self.requested.iter().filter_map(|it| it.request.settings.failover_after).min();
+        let lease =
+            delay.map(|it| (LABEL_FAILOVER_AFTER.to_owned(), format_span(Span::from_nanos(it))));
+        let numbered = self.excluded.iter().enumerate();
+        numbered.map(|(at, name)| (format!("{LABEL_EXCLUDE}{at}"), name.clone())).chain(lease)
+    }
+}
+
+fn translate(field: &Field<'_>, name: &str) -> Standby {
     // A negative duration fails the check below.
     let duration = |key| field.duration(key).map(|it| u64::try_from(it).unwrap_or(u64::MAX));
     let settings = StandbySettings {
@@ -37,12 +61,7 @@ pub(super) fn translate(owner: &Field<'_>, name: &str) -> Option<Standby> {
         name: name.to_owned(),
         node: field.text("node").unwrap_or_default(),
         settings,
+        ..StandbyRequest::default()
     };
-    Some(Standby { origin: field.origin(), request })
-}
-
-/// The label that gives a service's first task its lease, if one of its standbys fails over.
-pub(super) fn failover_label(standbys: &[Standby]) -> Option<(String, String)> {
-    let delay = standbys.iter().filter_map(|it| it.request.settings.failover_after).min()?;
-    Some((LABEL_FAILOVER_AFTER.to_owned(), format_span(Span::from_nanos(delay))))
+    Standby { origin: field.origin(), request }
 }

@@ -36,6 +36,31 @@ const SYSTEM_DIRECTORIES: [&str; 6] = ["/", "/etc", "/tmp", "/usr", "/var", "/va
 /// Desktop systems mount removable disks here.
 const REMOVABLE_MEDIA: &str = "/run/media";
 
+/// The extensions of files that users write and programs read.
+const CONFIGURATION_EXTENSIONS: &str =
+    "cfg cnf conf env html ini js php properties py sh toml yaml yml";
+
+/// The extensions of files that programs also write.
+const DATA_EXTENSIONS: &str = "crt db json key pem sql txt xml";
+
+/// Whether a path has the name of a configuration file.
+#[must_use]
+pub fn is_configuration_file(path: &str) -> bool {
+    has_extension(path, CONFIGURATION_EXTENSIONS)
+        || path.ends_with("/Caddyfile")
+        || path.ends_with("/Corefile")
+}
+
+/// Whether a path is evidently meant to be a file.
+#[must_use]
+pub fn is_file_name(path: &str) -> bool {
+    is_configuration_file(path) || has_extension(path, DATA_EXTENSIONS)
+}
+
+fn has_extension(path: &str, list: &str) -> bool {
+    path.rsplit_once('.').is_some_and(|(_, extension)| list.split(' ').any(|it| it == extension))
+}
+
 /// Whether a bind source may hold an application's data, judged by its name: it is not a template,
 /// a socket or a system path.
 #[must_use]

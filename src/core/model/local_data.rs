@@ -15,6 +15,10 @@ pub const LABEL_NAMESPACE: &str = "com.docker.stack.namespace";
 /// A deploy does that only below feature level 7.
 pub const LABEL_PINNED_NODE: &str = "skep.stack.node";
 
+/// The service label with the ID of the node on which `compose up` wants the service to start. The
+/// scheduler prefers that node while no data decides.
+pub const LABEL_PREFERRED_NODE: &str = "skep.data.node";
+
 /// The volume label with the path that the image declares, on a volume that keeps that path.
 pub const LABEL_IMAGE_PATH: &str = "skep.image-volume";
 
@@ -68,8 +72,13 @@ impl DataLabels {
 /// Whether two volume names or host paths refer to some of the same files.
 #[must_use]
 pub fn overlaps(a: &str, b: &str) -> bool {
-    let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
-    a == b || is_below(a, b) || is_below(b, a)
+    contains(a, b) || contains(b, a)
+}
+
+/// Whether the volume name or host path `outer` refers to all files of `inner`.
+#[must_use]
+pub fn contains(outer: &str, inner: &str) -> bool {
+    inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// The name of the volume that keeps `path` for a slot. `slot` may be a template. Different paths

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::encoding::schema::Since;
 use super::encoding::wire::{self, Kind, WireError};
 use super::local_data::overlaps;
 use super::restore_point::Reason;
@@ -17,6 +18,12 @@ pub const RESOURCE_KIND: &str = "volume-standby";
 
 /// The feature level that the cluster and both nodes need.
 pub const LEVEL: u32 = 9;
+
+/// The feature level from which a standby can leave data out.
+pub const EXCLUSION_LEVEL: u32 = 11;
+
+/// The prefix of the numbered service labels that name the mounts with `x-skep.standby: false`.
+pub const LABEL_EXCLUDE: &str = "skep.standby.exclude.";
 
 /// The most standbys in a cluster. A further one is refused.
 pub(crate) const STANDBYS_MAX: usize = 128;
@@ -43,6 +50,10 @@ pub struct Standby {
     /// The record comes from a [`ReportedCopy`]. No round runs until the user adds the standby
     /// again, because a worker must not choose the data that it receives.
     pub is_unconfirmed: bool,
+    /// The group's volumes and bind sources that are not copied. After a promotion, services use
+    /// what the standby's node has under these names.
+    #[serde(with = "Since::<11>")]
+    pub excluded: Vec<String>,
 }
 
 /// A complete copy, as its node reports it to a leader whose store is older.
@@ -122,6 +133,9 @@ pub enum StandbyCommand {
         name: String,
         node: Option<NodeId>,
         settings: Settings,
+        /// Replaces [`Standby::excluded`].
+        #[serde(with = "Since::<11>")]
+        excluded: Option<Vec<String>>,
     },
     Remove {
         id: u64,
@@ -265,6 +279,11 @@ impl Standby {
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
         self.phase != Phase::Removing && self.copied.data.iter().any(|it| overlaps(it, name))
+    }
+
+    #[must_use]
+    pub fn excludes(&self, name: &str) -> bool {
+        self.excluded.iter().any(|it| super::local_data::contains(it, name))
     }
 
     /// Whether the standby has a complete copy of this volume or bind source.

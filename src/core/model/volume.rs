@@ -51,6 +51,13 @@ pub fn describe(name: &str) -> String {
     format!("{} {name:?}", if is_bind(name) { "bind source" } else { "volume" })
 }
 
+/// The name as an argument of a command that a message suggests.
+#[must_use]
+pub fn argument(name: &str) -> String {
+    let is_plain = |it: char| it.is_alphanumeric() || "/._-+@:,=".contains(it);
+    name.chars().flat_map(|it| (!is_plain(it)).then_some('\\').into_iter().chain([it])).collect()
+}
+
 /// A named volume or a bind source, as its node reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeVolume {

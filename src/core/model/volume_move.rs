@@ -123,7 +123,13 @@ impl VolumeMove {
     /// Whether the move includes this volume and [locks](Phase::locks_volumes) it.
     #[must_use]
     pub fn locks(&self, volume: &str) -> bool {
-        self.phase.locks_volumes() && self.volumes.iter().any(|name| name == volume)
+        self.phase.locks_volumes() && self.covers(volume)
+    }
+
+    /// Whether the move copies this volume or host path.
+    #[must_use]
+    pub fn covers(&self, name: &str) -> bool {
+        self.volumes.iter().any(|moved| super::local_data::contains(moved, name))
     }
 
     /// The log index at which the move started.
@@ -135,7 +141,12 @@ impl VolumeMove {
     /// Says that one of the move's volumes is moving.
     #[must_use]
     pub fn describe(&self, volume: &str) -> String {
-        format!("volume {volume:?} is moving from {} to {}", self.from_name, self.to_name)
+        format!(
+            "{} is moving from {} to {}",
+            super::volume::describe(volume),
+            self.from_name,
+            self.to_name
+        )
     }
 
     /// The payload of the store resource.

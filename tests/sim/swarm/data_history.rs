@@ -295,7 +295,7 @@ impl World {
             self.count(if chosen.is_some() { "releases with a choice" } else { "releases" });
             self.set_current(&name, chosen);
             // A copy that keeps its own claims also keeps its generation.
-            let claims = self.reference.store.volume(&name).claims;
+            let claims = self.reference.store.volume(&name).claims.clone();
             if claims.iter().all(|it| Some(it.node) == chosen || it.provisional.is_some()) {
                 self.history_of(&name).released_at = self.now;
             }

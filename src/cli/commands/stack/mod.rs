@@ -4,7 +4,7 @@ mod build;
 mod cluster;
 pub(crate) mod compose;
 mod config;
-mod data;
+mod data_plan;
 mod deploy;
 mod images;
 mod list;

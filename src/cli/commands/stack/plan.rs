@@ -7,18 +7,18 @@ use super::payloads::PayloadPlan;
 use super::progress::{Snapshot, has_ended};
 use super::remove::Removal;
 use super::services::{Planner, ServicePlan, image_of, needs_replacement};
-use super::{data, load, order, resources, restarts, socket};
+use super::{data_plan, load, order, resources, restarts, socket};
 use crate::base::collections::BTreeSet;
-use crate::cli::client::data::inspect;
+use crate::base::escape;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::CliError;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Defaults, Stack};
 use crate::model::compose_labels::{self, is_one_off};
+use crate::model::engine::deploy::{DeployContext, DeployPlan};
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::volume::BindClaim;
 use crate::model::service::sharing::SERVICE_PREFIX;
 
 /// The changes of one deploy, in the order in which they are applied.
@@ -33,7 +33,7 @@ pub(super) struct Plan {
     pub networks: Vec<NetworkCreate>,
     pub secrets: PayloadPlan,
     pub configs: PayloadPlan,
-    pub claims: Vec<BindClaim>,
+    pub data: DeployPlan,
     /// Each service follows those that it waits for.
     pub services: Vec<ServicePlan>,
     /// Old versions of secrets and configs that not even a rollback needs.
@@ -47,7 +47,7 @@ impl Plan {
         stack: Stack,
         options: &DeployOptions,
     ) -> Result<Self, CliError> {
-        let mut cluster = Cluster::fetch(&ctx.client, &stack.name)?;
+        let cluster = Cluster::fetch(&ctx.client, &stack.name)?;
         let mut diagnostics = Diagnostics::default();
         let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
         check_resources(ctx, &stack, &cluster, &mut diagnostics)?;
@@ -65,19 +65,17 @@ impl Plan {
         };
         let plans = stack.services.into_iter().map(|it| planner.plan(ctx, it, &mut diagnostics));
         let mut services = plans.filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
-        let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
         services.iter_mut().for_each(|it| it.is_skipped = options.skipped.contains(it.name()));
         services.iter_mut().for_each(keep_job_unnamed);
-        inspect_data(ctx, &services, &orphans, &mut cluster);
-        let input = data::Input {
-            cluster: &cluster,
-            orphans: &orphans,
+        let context = DeployContext {
+            orphans: orphans.iter().map(|it| it.spec.name.clone()).collect(),
             prune: options.prune,
-            external: &external,
+            external_volumes: stack.external_volumes.into_iter().map(|(name, _)| name).collect(),
         };
-        let socket_notes = socket::place(&mut services, input, &mut diagnostics);
-        let data::DataPlan { claims, mut notes } =
-            data::plan(&mut services, input, &mut diagnostics);
+        let plan_data = |all: &[ServicePlan]| data_plan::fetch(&ctx.client, all, &context);
+        let socket_notes = socket::place(&mut services, &cluster, &plan_data, &mut diagnostics)?;
+        let data = plan_data(&services)?;
+        let mut notes = data_plan::apply(&data, &mut services, &mut diagnostics);
         notes.extend(socket_notes);
         let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
         let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
@@ -110,7 +108,7 @@ impl Plan {
             networks,
             secrets,
             configs,
-            claims,
+            data,
             services,
             obsolete: Vec::new(),
         };
@@ -136,6 +134,8 @@ impl Plan {
                 relabel.iter().map(|it| format!("Would update {kind} {}: Labels", it.spec.name)),
             );
         }
+        let copies = self.data.copies.iter().map(|it| (escape::single_line(&it.path), &it.service));
+        lines.extend(copies.map(|(path, name)| format!("Would copy {path} to the node of {name}")));
         for service in &self.services {
             let (name, fields) = (service.name(), service.changed_fields());
             lines.push(match service.current {
@@ -163,21 +163,9 @@ fn check_resources(
     if ctx.client.is_remote() {
         resources::reject_relative_binds(stack, diagnostics);
     } else {
-        resources::check_bind_sources(stack, cluster, diagnostics);
+        resources::check_bind_sources(stack, diagnostics);
     }
     Ok(())
-}
-
-/// Asks the nodes about the volumes and host paths that the plan depends on.
-fn inspect_data(
-    ctx: &Context,
-    services: &[ServicePlan],
-    orphans: &[Service],
-    cluster: &mut Cluster,
-) {
-    data::mark_image_volumes(services, cluster);
-    let names = data::names_to_inspect(services, orphans, cluster);
-    cluster.statuses = inspect(&ctx.client, &cluster.nodes, &names, false);
 }
 
 /// Warns if no service has a registry login, with one image as the example.

@@ -111,27 +111,15 @@ pub(super) fn reject_relative_binds(stack: &Stack, diagnostics: &mut Diagnostics
     }
 }
 
-/// Reports bind sources that this node lacks, if no node will create them or if the new directory
-/// would replace one with data, as when a stack is deployed from another copy of its files.
-pub(super) fn check_bind_sources(stack: &Stack, cluster: &Cluster, diagnostics: &mut Diagnostics) {
+/// Warns of bind sources that this node lacks, if no node will create them.
+pub(super) fn check_bind_sources(stack: &Stack, diagnostics: &mut Diagnostics) {
     let exists = |mount: &Mount| Path::new(&mount.source).try_exists().ok();
     for service in &stack.services {
-        let current = cluster.service(&service.spec.name).map_or(&[][..], |it| mounts(&it.spec));
         let binds = mounts(&service.spec).iter().filter(|it| it.r#type == "bind");
         let binds = binds.filter(|it| ApiAccess::from_source(&it.source).is_none());
         for mount in binds.filter(|it| !it.source.contains("{{") && exists(it) == Some(false)) {
             let source = &mount.source;
-            let replaced =
-                current.iter().filter(|it| it.r#type == "bind" && it.target == mount.target);
-            let is_local = service.local_paths.iter().any(|path| path == Path::new(source));
-            if let Some(old) = replaced.filter(|_| is_local).find(|it| exists(it) == Some(true)) {
-                let message = format!(
-                    "the service mounts {} now, and {source} does not exist: deploy from the same \
-                     directory, move the data, or create the new directory to start empty",
-                    old.source
-                );
-                service.origin.error(diagnostics, message);
-            } else if !mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint) {
+            if !mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint) {
                 let remedy = "create it on the nodes that run the service";
                 let message = format!("{source} does not exist on this node: {remedy}");
                 service.origin.warning(diagnostics, message);

@@ -44,6 +44,7 @@ pub(super) fn add(
         }
         let [old, new] = [&current.spec, spec].map(|it| it.labels.get(LABEL_DEPENDENCIES));
         let is_requested = old.zip(new).is_some_and(|(old, new)| old != new)
+            || service.has_new_files
             || options.recreated.contains(&spec.name);
         let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
         let keeps_tasks = spec.task_template == current.spec.task_template;

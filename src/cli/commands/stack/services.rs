@@ -43,6 +43,8 @@ pub(super) struct ServicePlan {
     pub retry: bool,
     /// The command does not name the service, so it is not written.
     pub is_skipped: bool,
+    /// The deploy copies edited files to its node, so it has to restart.
+    pub has_new_files: bool,
     /// Changes when its container does. Dependents with `restart: true` store it.
     pub checksum: u32,
 }
@@ -50,11 +52,6 @@ pub(super) struct ServicePlan {
 impl ServicePlan {
     pub(super) fn name(&self) -> &str {
         &self.desired.spec.name
-    }
-
-    /// Whether the constraints in the file admit the node with this ID.
-    pub(super) fn admits(&self, node: &str) -> bool {
-        self.eligible_nodes.iter().any(|it| it == node)
     }
 
     /// The dependencies that its write waits for.

@@ -1,10 +1,11 @@
 //! Places the services that see all nodes through a mounted API socket. Only managers serve that view.
 
 use super::cluster::Cluster;
-use super::data;
 use super::services::{ServicePlan, mounts};
 use crate::base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
+use crate::cli::error::CliError;
 use crate::compose::diagnostic::Diagnostics;
+use crate::model::engine::deploy::DeployPlan;
 use crate::model::engine::service::ServiceSpec;
 
 const ON_MANAGER: &str = "node.role==manager";
@@ -12,19 +13,20 @@ const ON_MANAGER: &str = "node.role==manager";
 /// Constrains each such service to managers, or warns. Returns notes on what the access grants.
 pub(super) fn place(
     services: &mut [ServicePlan],
-    input: data::Input<'_>,
+    cluster: &Cluster,
+    plan_data: &dyn Fn(&[ServicePlan]) -> Result<DeployPlan, CliError>,
     diagnostics: &mut Diagnostics,
-) -> Vec<String> {
+) -> Result<Vec<String>, CliError> {
     let mut notes = Vec::new();
     if services.iter().all(|it| cluster_access(&it.desired.spec).is_none()) {
-        return notes;
+        return Ok(notes);
     }
-    let allowed = data::allowed_nodes(services, input);
+    let allowed = plan_data(services)?.services.into_iter().map(|it| it.allowed_nodes);
     for (service, allowed) in services.iter_mut().zip(allowed) {
         let Some(access) = cluster_access(&service.desired.spec) else { continue };
-        let obstacle = obstacle(service, &allowed, input.cluster);
+        let obstacle = obstacle(service, &allowed, cluster);
         if obstacle.is_none() && !is_constrained(&service.desired.spec) {
-            service.eligible_nodes.retain(|node| is_manager(input.cluster, node));
+            service.eligible_nodes.retain(|node| is_manager(cluster, node));
             let placement = service.desired.spec.task_template.placement.get_or_insert_default();
             placement.constraints.push(ON_MANAGER.to_owned());
         }
@@ -37,7 +39,7 @@ pub(super) fn place(
             }
         }
     }
-    notes
+    Ok(notes)
 }
 
 /// The widest access among the sockets of a service that has the cluster view.

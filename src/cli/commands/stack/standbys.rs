@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
 use super::services::ServicePlan;
-use crate::cli::commands::standby::{PATH, explain_lease, fetch, warn_if_stalled};
+use crate::cli::commands::standby::{
+    PATH, explain_exclusions, explain_lease, fetch, warn_if_stalled,
+};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::Standby;
-use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::standby::{LEVEL, Settings};
+use crate::model::engine::standby as json;
+use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::standby::{LABEL_EXCLUDE, LEVEL, Settings};
 
 /// How long a deploy waits for the scheduler to claim the data.
 const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -41,6 +44,14 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
     for Standby { request, .. } in services.iter().flat_map(|it| &it.desired.standbys) {
         let (name, mut request) = (&request.name, request.clone());
         let mut existing = fetch(&ctx.client)?;
+        if let Some(other) = existing.iter().find(|it| it.excluded.contains(name)) {
+            ctx.print_line(&format!("Adding {name} to the standby of {}", other.name))?;
+            (request.name, request.include) =
+                (other.data.first().cloned().unwrap_or_default(), vec![name.clone()]);
+            (request.node, request.settings) = (other.node_id.clone(), other.settings.clone());
+            ctx.client.post(PATH, &request).map_err(after_deploy)?;
+            continue;
+        }
         existing.retain(|it| {
             it.covers(name) && it.state != "removing" && !it.node_name.ends_with("(removed)")
         });
@@ -64,20 +75,12 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
                 || [&it.node_id, &it.node_name, &it.holder_id, &it.holder_name]
                     .contains(&&request.node)
         });
-        if existing.first().is_some_and(|it| it.can_copy && Settings::from(&it.settings) == wanted)
-        {
+        if existing.first().is_some_and(|it| {
+            it.can_copy && !copies_excluded(it, services) && Settings::from(&it.settings) == wanted
+        }) {
             continue;
         }
-        let holder = loop {
-            let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
-            let claimed =
-                volumes.into_iter().chain(binds).find(|it| it.name == *name && it.claimed);
-            if claimed.is_some() || start.elapsed() > CLAIM_WAIT_MAX {
-                break claimed;
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        };
-        let Some(holder) = holder else {
+        let Some(holder) = await_claim(name, start, ctx)? else {
             ctx.print_error(&format!("WARNING: {name} has no standby, because no task has claimed it: deploy again once a service writes to it ('skep service run' starts a scheduled job)"))?;
             continue;
         };
@@ -89,15 +92,38 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
             "{} standby of {name}",
             if existing.is_empty() { "Creating" } else { "Updating" }
         ))?;
-        ctx.client.post(PATH, &request).map_err(|error| {
-            plain(format!("{error}\nThe services are deployed. Fix the cause, and deploy again."))
-        })?;
-        let delay = request.settings.failover_after;
+        ctx.client.post(PATH, &request).map_err(after_deploy)?;
+        let (delay, mut added) = (request.settings.failover_after, fetch(&ctx.client)?);
+        added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
+        added.first().map_or(Ok(()), |it| explain_exclusions(it, ctx))?;
         if existing.first().and_then(|it| it.settings.failover_after) != delay {
-            let mut added = fetch(&ctx.client)?;
-            added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
             added.first().map_or(Ok(()), |it| explain_lease(it, ctx))?;
         }
     }
     Ok(())
+}
+
+/// Whether a standby still copies a mount that has `standby: false`.
+fn copies_excluded(standby: &json::Standby, services: &[ServicePlan]) -> bool {
+    let mut labels = services.iter().flat_map(|service| &service.desired.spec.labels);
+    labels.any(|(key, name)| key.starts_with(LABEL_EXCLUDE) && standby.data.contains(name))
+}
+
+fn await_claim(
+    name: &str,
+    start: Instant,
+    ctx: &Context,
+) -> Result<Option<ClusterVolume>, CliError> {
+    loop {
+        let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
+        let claimed = volumes.into_iter().chain(binds).find(|it| it.name == name && it.claimed);
+        if claimed.is_some() || start.elapsed() > CLAIM_WAIT_MAX {
+            return Ok(claimed);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn after_deploy(error: impl std::fmt::Display) -> CliError {
+    plain(format!("{error}\nThe services are deployed. Fix the cause, and deploy again."))
 }

@@ -12,6 +12,7 @@ use crate::base::duration::format_duration;
 use crate::base::escape;
 use crate::base::units::{bytes_size, human_size_3};
 use crate::cli::args::standby::{Add, Rm, StandbyCommand};
+use crate::cli::client::data::feature_level;
 use crate::cli::client::query::resolve_node;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, confirm};
@@ -21,8 +22,8 @@ use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::standby::{Standby, StandbyRequest, StandbySettings};
 use crate::model::protocol::delivery::clean_path;
-use crate::model::standby::Settings;
-use crate::model::volume::{describe, is_bind};
+use crate::model::standby::{EXCLUSION_LEVEL, Settings};
+use crate::model::volume::{argument, describe, is_bind};
 
 pub(super) const PATH: &str = "/skep/standbys";
 
@@ -40,6 +41,7 @@ const LISTING: Listing<'_> = Listing {
     headings: &[
         ("Name", "NAME"),
         ("Volumes", "VOLUMES"),
+        ("Excluded", "EXCLUDED"),
         ("From", "IN USE ON"),
         ("Node", "STANDBY"),
         ("NodeID", "NODE ID"),
@@ -89,9 +91,12 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         history_bytes: set(args.history_size, old.history_bytes)?,
     };
     let changes_delay = settings.failover_after != old.failover_after;
-    ctx.client.post(
-        PATH,
-        &StandbyRequest { name: name.clone(), node: node.clone().unwrap_or_default(), settings },
+    let [exclude, include] =
+        [&args.exclude, &args.include].map(|all| all.iter().map(|it| normalize(it)).collect());
+    let node = node.clone().unwrap_or_default();
+    send_add(
+        &ctx.client,
+        &StandbyRequest { name: name.clone(), node, settings, exclude, include },
     )?;
     let added = fetch(&ctx.client)?.into_iter().find(is_meant).ok_or_else(|| no_standby(&name))?;
     ctx.print_error(&format!(
@@ -100,6 +105,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         names(&added),
         added.holder_name
     ))?;
+    explain_exclusions(&added, ctx)?;
     if added.state != "incomplete" {
         warn_if_stalled(&added, ctx)?;
     }
@@ -126,6 +132,28 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         }
     }
     ctx.print_line(&name)
+}
+
+/// Refuses exclusions that an older daemon would ignore.
+fn send_add(client: &Client, request: &StandbyRequest) -> Result<(), CliError> {
+    if !request.exclude.is_empty() && feature_level(client)? < EXCLUSION_LEVEL {
+        return Err(plain(format!(
+            "excluding data needs feature level {EXCLUSION_LEVEL}: see 'skep help upgrading'"
+        )));
+    }
+    client.post(PATH, request).map(drop)
+}
+
+pub(super) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    standby.excluded.iter().try_for_each(|name| {
+        ctx.print_error(&escape::single_line(&format!(
+            "The standby leaves out {name}: after a promotion, services get what {} has there. To \
+             copy it, run 'skep volume standby add --include {} {}'.",
+            standby.node_name,
+            argument(name),
+            argument(standby.data.first().unwrap_or(&standby.name))
+        )))
+    })
 }
 
 /// Says when automatic failover stops the services, and warns if they delay the failover.
@@ -245,7 +273,11 @@ fn watch(
 
 fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliError> {
     let mut found = fetch(client)?;
-    found.retain(|it| it.covers(name) && it.state != "removing");
+    // A standby keeps its name when its group stops mounting that data.
+    let is_covered = found.iter().any(|it| it.covers(name));
+    found.retain(|it| {
+        (it.covers(name) || (it.name == name && !is_covered)) && it.state != "removing"
+    });
     let choices = found.iter().map(summary).collect::<Vec<_>>().join(", ");
     // A removed node can be named only by its ID.
     let known = node.filter(|node| found.iter().any(|it| it.node_id == *node));
@@ -299,6 +331,7 @@ fn standby_row(standby: &Standby) -> Row {
     row([
         ("Name", standby.name.clone()),
         ("Volumes", standby.data.join(",")),
+        ("Excluded", standby.excluded.join(",")),
         ("From", standby.holder_name.clone()),
         ("Node", standby.node_name.clone()),
         ("NodeID", standby.node_id.clone()),

@@ -34,6 +34,7 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
         .age
         .map_or_else(|| "of unknown age".to_owned(), |_| format!("{} old", age(&standby)));
     let copy = format!("The copy of {} on {to} is {age}.", names(&standby));
+    super::explain_exclusions(&standby, ctx)?;
     ask(&format!("{copy}\n{effect}\nIts restore points are deleted."), args.force, ctx)?;
     // The leader may have found an old disk image while the question was open.
     let is_behind = |it: &Standby| it.id == standby.id && it.state == "behind";
@@ -56,7 +57,8 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
         )));
     }
     ctx.print_error(&format!(
-        "The data is now on {to}. {from} keeps its old files until you remove them."
+        "The data is now on {to}. {from} keeps its old files until you remove them, and renames \
+         data directories to NAME.replaced-DATE-N."
     ))?;
     if standby.data.iter().any(|it| is_bind(it)) {
         ctx.print_error(&format!("Edit the files of the bind sources on {to} from now on."))?;

@@ -1,5 +1,7 @@
 //! The stored record of a volume or bind source, and the transitions that change it.
 
+use std::ops::Deref;
+
 use serde::{Deserialize, Serialize};
 
 use crate::base::collections::{BTreeMap, BTreeSet};
@@ -13,8 +15,10 @@ use crate::model::volume_copy::{ClaimedCopy, Stamp};
 const RECORD_BYTES_MAX: usize = 256 << 10;
 const VERSION: u16 = 1;
 
-/// Where the data of one name is. It outlives tasks and services.
-pub type VolumeRecord = RecordFields;
+/// Where the data of one name is. It outlives tasks and services. Other modules can read its
+/// [`RecordFields`], but not write them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VolumeRecord(RecordFields);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordFields {
@@ -42,6 +46,14 @@ pub struct RecordFields {
     /// The released nodes that have to set their copy of this bind source aside.
     #[serde(with = "Since::<11>")]
     pub superseded: BTreeSet<NodeId>,
+}
+
+impl Deref for VolumeRecord {
+    type Target = RecordFields;
+
+    fn deref(&self) -> &RecordFields {
+        &self.0
+    }
 }
 
 impl VolumeRecord {
@@ -74,58 +86,58 @@ impl VolumeRecord {
         self.drop_claims(|claim| claim.service == service);
         if self.claims.len() < CLAIMS_MAX {
             let (service, node_name) = (service.to_owned(), node.display_name());
-            self.claims.push(Claim { service, node: node.id, node_name, provisional });
+            self.0.claims.push(Claim { service, node: node.id, node_name, provisional });
             self.reinstate(|other| other == node.id);
         }
     }
 
     /// Makes provisional claims permanent, because their tasks may have written.
     pub fn confirm(&mut self, matches: impl Fn(&Claim) -> bool) {
-        self.claims.iter_mut().filter(|it| matches(it)).for_each(|it| it.provisional = None);
+        self.0.claims.iter_mut().filter(|it| matches(it)).for_each(|it| it.provisional = None);
     }
 
     /// Drops claims that protect no data.
     pub fn drop_claims(&mut self, matches: impl Fn(&Claim) -> bool) {
-        self.claims.retain(|claim| !matches(claim));
+        self.0.claims.retain(|claim| !matches(claim));
     }
 
     /// Gives the claims on `from` to `to`, for a move, a promotion or the user's choice.
     pub fn transfer(&mut self, from: NodeId, to: NodeId, to_name: &str) {
-        for claim in self.claims.iter_mut().filter(|claim| claim.node == from) {
+        for claim in self.0.claims.iter_mut().filter(|claim| claim.node == from) {
             (claim.node, claim.node_name, claim.provisional) = (to, to_name.to_owned(), None);
         }
-        self.released.insert(from);
+        self.0.released.insert(from);
         self.reinstate(|node| node == to);
     }
 
     /// Gives up a node's copy, with the claims on it.
     pub fn release(&mut self, node: NodeId) {
         self.drop_claims(|claim| claim.node == node);
-        self.copies.remove(&node);
-        self.released.insert(node);
+        self.0.copies.remove(&node);
+        self.0.released.insert(node);
     }
 
     /// Has a node set its released copy of a written bind source aside.
     pub fn supersede(&mut self, node: NodeId) {
         if self.is_written && self.is_released(node) {
-            self.superseded.insert(node);
+            self.0.superseded.insert(node);
         }
     }
 
     /// Records that a claimed node lacks the volume ([`Self::is_missing`]).
     pub fn mark_missing(&mut self, node: NodeId) {
-        self.released.insert(node);
+        self.0.released.insert(node);
     }
 
     /// Undoes [`Self::release`], [`Self::supersede`] and [`Self::mark_missing`] for these nodes.
     pub fn reinstate(&mut self, matches: impl Fn(NodeId) -> bool) {
-        self.released.retain(|node| !matches(*node));
-        self.superseded.retain(|node| !matches(*node));
+        self.0.released.retain(|node| !matches(*node));
+        self.0.superseded.retain(|node| !matches(*node));
     }
 
     /// Requires the copy with this stamp on a node, and has the node store `generation` with it.
     pub fn require_copy(&mut self, node: NodeId, stamp: Stamp, generation: u64) {
-        self.copies.insert(node, ClaimedCopy { stamp, generation, ..<_>::default() });
+        self.0.copies.insert(node, ClaimedCopy { stamp, generation, ..<_>::default() });
         self.observe_generation(generation);
     }
 
@@ -136,35 +148,35 @@ impl VolumeRecord {
 
     /// Requires a bind source to exist on a node, until the node reports its stamp.
     pub fn require_path(&mut self, node: NodeId) {
-        self.copies.entry(node).or_default();
+        self.0.copies.entry(node).or_default();
     }
 
     /// Stops requiring a certain copy on these nodes. A claim takes the next one that is reported.
     pub fn forget_copies(&mut self, matches: impl Fn(NodeId) -> bool) {
-        self.copies.retain(|node, _| !matches(*node));
+        self.0.copies.retain(|node, _| !matches(*node));
     }
 
     /// Makes the next generation higher than one that a node has.
     pub fn observe_generation(&mut self, generation: u64) {
-        self.generation = self.generation.max(generation);
+        self.0.generation = self.generation.max(generation);
     }
 
     /// Records a generation that was issued at a time which the store has lost.
     pub fn observe_lost_generation(&mut self, generation: u64) {
-        self.lost_generation = self.lost_generation.max(generation);
+        self.0.lost_generation = self.lost_generation.max(generation);
     }
 
     pub const fn set_written(&mut self, is_written: bool) {
-        self.is_written = is_written;
+        self.0.is_written = is_written;
     }
 
     /// Follows what a claimed node reports: a first copy, a raised generation, or a removal.
     pub fn follow_report(&mut self, node: &Node, copy: Option<&NodeVolume>) {
         let (found, removed) = (copy.map(|it| it.stamp), &node.description.removed_copies);
-        self.copies.retain(|id, it| *id != node.id || !it.was_removed(found, removed));
+        self.0.copies.retain(|id, it| *id != node.id || !it.was_removed(found, removed));
         let Some(NodeVolume { stamp, image_path, .. }) = copy else { return };
         if self.image_path.is_empty() {
-            self.image_path.clone_from(image_path);
+            self.0.image_path.clone_from(image_path);
         }
         match self.copies.get(&node.id).copied().filter(|it| it.stamp.id != 0) {
             None => self.issue_generation(node.id, *stamp),
@@ -182,9 +194,9 @@ impl VolumeRecord {
     /// which must not outrank new data of that name. A first generation cannot, so it is forgotten
     /// if the user has just removed the data.
     pub fn forget_data(&mut self, was_removed: bool) {
-        (self.image_path, self.is_written) = (String::new(), false);
+        (self.0.image_path, self.0.is_written) = (String::new(), false);
         if was_removed && self.generation == 1 {
-            (self.generation, self.lost_generation) = (0, 0);
+            (self.0.generation, self.0.lost_generation) = (0, 0);
         }
     }
 
@@ -193,7 +205,7 @@ impl VolumeRecord {
     /// # Errors
     /// When the record is too large.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
-        wire::encode(Kind::VOLUME_RECORD, VERSION, self, RECORD_BYTES_MAX)
+        wire::encode(Kind::VOLUME_RECORD, VERSION, &self.0, RECORD_BYTES_MAX)
     }
 
     /// Reads the payload of a store resource.
@@ -201,13 +213,19 @@ impl VolumeRecord {
     /// # Errors
     /// When the payload is malformed or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        wire::split(bytes, RECORD_BYTES_MAX)?.0.decode(Kind::VOLUME_RECORD, VERSION)
+        wire::split(bytes, RECORD_BYTES_MAX)?.0.decode(Kind::VOLUME_RECORD, VERSION).map(Self)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl From<RecordFields> for VolumeRecord {
+        fn from(fields: RecordFields) -> Self {
+            Self(fields)
+        }
+    }
 
     #[test]
     fn the_record_has_golden_bytes() {
@@ -218,7 +236,7 @@ mod tests {
             provisional,
         };
         let claims = vec![claim("db", None), claim("backup", Some(TaskId::new(7)))];
-        let record = VolumeRecord::from(RecordFields {
+        let record = VolumeRecord(RecordFields {
             claims,
             released: [NodeId::new(3)].into(),
             ..<_>::default()

@@ -1,16 +1,16 @@
-//! How a service uses its local data: which volumes and bind sources pin its tasks, which allow one
-//! writer, and whether a claimed copy is safe to use.
+//! How a service uses its local data: which volumes and bind sources pin its tasks, and which allow
+//! one writer.
 
-use crate::base::id::NodeId;
-use crate::logic::data::VolumeRecord;
+use crate::base::id::{NodeId, TaskId};
+use crate::logic::orchestrator::status;
 use crate::logic::template::{self, Context};
 use crate::model::compose_labels::is_compose;
+use crate::model::host_path::is_configuration_file;
 use crate::model::local_data::DataLabels;
-use crate::model::node::{Node, NodeDescription};
-use crate::model::service::{Labels, Mode, Mount, MountKind, ServiceSpec, TaskSpec};
-use crate::model::task::Task;
+use crate::model::node::NodeDescription;
+use crate::model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
+use crate::model::task::{Task, TaskState};
 use crate::model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE};
-use crate::model::volume_copy::{LEVEL, Mismatch};
 
 /// Which tasks of a service see the same data under a volume name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) struct NamedMount<'a> {
     /// The volume's name, which may be a template.
     pub name: &'a str,
     labels: &'a Labels,
-    mount: &'a Mount,
+    pub mount: &'a Mount,
     container_labels: &'a Labels,
 }
 
@@ -79,7 +79,7 @@ pub fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
 
 /// The volumes, host paths and namespaces through which a service belongs to a group on one node.
 #[must_use]
-pub(crate) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
+pub(super) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
     if spec.mode.is_global() {
         return Vec::new();
     }
@@ -98,54 +98,44 @@ pub(crate) fn follows_group(spec: &TaskSpec, mode: Mode) -> bool {
         || named_mounts(spec).any(|it| it.is_shared_tmpfs(mode))
 }
 
-/// Why no task may use the claimed copy on `node`, with the remedy. `nodes` are all nodes.
-pub(crate) fn copy_problem<'a>(
-    name: &str,
-    record: &VolumeRecord,
-    node: &Node,
-    nodes: impl Iterator<Item = &'a Node>,
-) -> Option<String> {
-    let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
-    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
-    let found = node.volume(name).map(|volume| volume.stamp);
-    let mismatch = match claimed {
-        _ if record.is_missing(claim) && found.is_none() => Some(Mismatch::Missing),
-        Some(claimed) if found.is_some() || node.lacks_volume(name) => {
-            claimed.check(found, &node.description.removed_copies).err()
-        }
-        Some(_) | None => None,
-    };
-    newer_copy(name, record, node, nodes)
-        .or_else(|| Some(mismatch?.explain(name, &node.display_name())))
+/// The names of all volumes and host paths that a task mounts.
+pub(crate) fn mounted_names(task: &Task) -> impl Iterator<Item = String> {
+    let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
+    named_mounts(&task.spec).map(|mount| mount.name_for(task)).chain(paths)
 }
 
-/// The part of [`copy_problem`] that concerns the copies of other nodes.
-#[must_use]
-pub(crate) fn newer_copy<'a>(
-    name: &str,
-    record: &VolumeRecord,
-    node: &Node,
-    mut nodes: impl Iterator<Item = &'a Node>,
-) -> Option<String> {
-    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
-    let found = node.volume(name).map(|volume| volume.stamp);
-    // Only a leader issues generations, so such a copy was in use at a time that the store has lost.
-    let is_newer = |other: &&Node| {
-        let generation = other.volume(name).map_or(0, |volume| volume.stamp.generation);
-        let own = claimed.map_or(0, |it| it.generation).max(found.map_or(0, |it| it.generation));
-        let is_released = record.released.contains(&other.id);
-        let is_lost = generation > 0 && generation == record.lost_generation && !is_released;
-        let is_known = is_released
-            && generation <= record.generation
-            && claimed.is_none_or(|it| it.generation != generation);
-        (is_lost || generation >= own.max(1)) && !is_known && !record.is_claimed_on(other.id)
-    };
-    let newer = nodes.find(is_newer).filter(|_| record.is_claimed_on(node.id))?;
-    let (host, newer) = (node.display_name(), newer.display_name());
-    Some(format!(
-        "volume {name:?} is claimed on {host}, but {newer} has a copy that may be newer: choose one, \
-         as with 'skep volume release --to {newer} {name}'"
-    ))
+/// Whether a task can write to a host path that is not a configuration file.
+pub(crate) fn writes_data_to(spec: &TaskSpec, path: &str) -> bool {
+    let mut writable = spec.container.mounts.iter().filter(|mount| !mount.read_only);
+    !is_configuration_file(path) && writable.any(|mount| mount.host_path().as_deref() == Some(path))
+}
+
+/// Whether the task may have used its data. After a reboot, even a `Running` one may wait for it.
+pub(crate) fn has_started(task: &Task) -> bool {
+    task.status.state >= TaskState::Starting && !task.status.awaits_data()
+}
+
+/// A new task of the service, without an ID, a node or its image's volumes.
+pub(crate) fn sample_task(service: &Service, slot: u64) -> Task {
+    Task {
+        id: TaskId::new(0),
+        meta: service.meta,
+        service: service.id,
+        service_name: service.spec.name.clone(),
+        slot,
+        node: None,
+        spec: service.spec.task.clone(),
+        spec_version: service.spec_version,
+        service_labels: service.spec.labels.clone(),
+        ports: service.ports.clone(),
+        addresses: Vec::new(),
+        desired: TaskState::Running,
+        status: status(TaskState::New, service.meta.created, ""),
+        job_iteration: 0,
+        not_before: None,
+        generic: Vec::new(),
+        adopted_from: None,
+    }
 }
 
 impl NamedMount<'_> {
@@ -196,6 +186,11 @@ impl NamedMount<'_> {
         !self.mount.driver_options.is_empty()
     }
 
+    /// Whether the name depends on neither the task nor its node.
+    pub(super) fn has_fixed_name(&self) -> bool {
+        self.scope(Mode::Replicated { replicas: 1 }) == Scope::Slot
+    }
+
     /// Whether each slot has a volume of its own.
     #[must_use]
     pub(crate) fn is_per_slot(&self) -> bool {
@@ -239,45 +234,6 @@ impl NamedMount<'_> {
 mod tests {
     use super::*;
     use crate::logic::fixture;
-    use crate::model::volume::{Claim, NodeVolume};
-    use crate::model::volume_copy::{ClaimedCopy, Stamp};
-
-    /// Whether node 1, which reports `found`, may not use its claimed copy 1 of generation 1. Node 2
-    /// has a released copy of generation `other`, and the store has issued generation 2.
-    fn has_problem(level: u32, found: u64, other: u64) -> bool {
-        let node = |id, stamp| {
-            let mut node = fixture::node(id);
-            let volume = NodeVolume { name: "data".into(), local: true, stamp, ..<_>::default() };
-            node.description.volumes = Some(vec![volume]);
-            node.description.feature_level = Some(level);
-            node
-        };
-        let nodes = [
-            node(1, Stamp { id: found, generation: 1 }),
-            node(2, Stamp { id: 9, generation: other }),
-        ];
-        let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
-        let claimed =
-            ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1, ..<_>::default() };
-        let record = VolumeRecord::from(crate::logic::data::RecordFields {
-            claims: vec![Claim { service, node: id, node_name, provisional: None }],
-            copies: [(id, claimed)].into(),
-            released: [nodes[1].id].into(),
-            generation: 2,
-            ..<_>::default()
-        });
-        copy_problem("data", &record, &nodes[0], nodes.iter()).is_some()
-    }
-
-    #[test]
-    fn a_released_copy_is_newer_only_with_a_generation_that_the_store_never_issued() {
-        assert_eq!([2, 3].map(|other| has_problem(LEVEL, 1, other)), [false, true]);
-    }
-
-    #[test]
-    fn the_copy_of_a_node_below_the_feature_level_is_not_checked() {
-        assert_eq!([LEVEL - 1, LEVEL].map(|level| has_problem(level, 0, 0)), [false, true]);
-    }
 
     #[test]
     fn a_global_service_belongs_to_no_group() {

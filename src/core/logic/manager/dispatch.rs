@@ -14,6 +14,7 @@ use super::io::{Assignments, Fence, Output};
 use super::report::Reports;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, NodeId, TaskId};
+use crate::logic::data::Catalog;
 use crate::logic::restore::FenceRecord;
 use crate::logic::store::{Effect, Store, Stored};
 use crate::model::cluster::FEATURE_LEVEL;
@@ -22,8 +23,8 @@ use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
 use crate::model::standby;
 use crate::model::task::{Task, TaskState};
 use crate::model::volume;
-use crate::model::volume_copy::{self, ClaimedCopy, Claims};
-use crate::model::volume_move::{self, Phase};
+use crate::model::volume_copy::{self, Claims};
+use crate::model::volume_move;
 
 /// What has been sent to one worker.
 #[derive(Debug, Default)]
@@ -128,7 +129,10 @@ impl Dispatch {
                 [volume::RESOURCE_KIND, volume_move::RESOURCE_KIND, standby::RESOURCE_KIND]
                     .contains(&resource.kind.as_str())
             }
-            other => matches!(other, Effect::Remove(ObjectId::Resource(_))),
+            other => matches!(
+                other,
+                Effect::Remove(ObjectId::Resource(_)) | Effect::Put(Stored::Node(_))
+            ),
         };
         self.has_changed_claims |= changes_claims;
         self.has_pending |= changes_claims;
@@ -158,8 +162,10 @@ impl Dispatch {
         }
         let settings = DeliverySettings::read(store);
         let term = term.saturating_add(FenceRecord::read(store).term_offset);
-        let (has_changed_claims, all_claims) =
-            (std::mem::take(&mut self.has_changed_claims), LazyCell::new(|| claims_by_node(store)));
+        let (has_changed_claims, all_claims) = (
+            std::mem::take(&mut self.has_changed_claims),
+            LazyCell::new(|| Catalog::new(store, None).claims_by_node()),
+        );
         for (node, session) in &mut self.sessions {
             if store.index() < session.wait_for_index {
                 self.has_pending = true;
@@ -220,31 +226,6 @@ impl Dispatch {
             out.push(Output::Assign { node: *node, assignments });
         }
     }
-}
-
-/// The copies that services have claimed on each node.
-fn claims_by_node(store: &Store) -> BTreeMap<NodeId, Claims> {
-    let mut all: BTreeMap<NodeId, Claims> = BTreeMap::new();
-    let standbys = store.standbys();
-    for (name, record) in store.volumes() {
-        for (node, copy) in record.copies.iter().filter(|(node, _)| record.is_claimed_on(**node)) {
-            let has_standby = standbys.iter().any(|it| it.covers(&name))
-                && store.node(*node).is_some_and(|it| it.feature_level() >= standby::LEVEL);
-            all.entry(*node)
-                .or_default()
-                .insert(name.clone(), ClaimedCopy { has_standby, ..*copy });
-        }
-    }
-    // The target of a move gets its generation only once tasks may use its copy. An earlier abort
-    // gives that generation to the source, and two copies with it would look like a lost switch.
-    for current in store.volume_moves().iter().filter(|it| it.phase == Phase::Committed) {
-        for name in &current.volumes {
-            if let Some(copy) = all.get_mut(&current.to).and_then(|claims| claims.get_mut(name)) {
-                copy.generation = copy.stamp.generation;
-            }
-        }
-    }
-    all
 }
 
 /// The parts of a task that can change after its worker has received it.

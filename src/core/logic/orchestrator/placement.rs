@@ -7,9 +7,12 @@
 use super::transaction::{SlotKey, Slots, Transaction, creation_order, status};
 use super::{handover, moves, restart, update, volumes};
 use crate::base::id::{NodeId, TaskId};
+use crate::logic::data::image_volumes::keeps_image_volumes;
+use crate::logic::data::locate::{group_nodes, locate};
 use crate::logic::data::named_mounts;
 use crate::logic::scheduler::MemoryPolicy;
 use crate::logic::{allocator, scheduler};
+use crate::model::local_data::LABEL_PREFERRED_NODE;
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::Mode;
 use crate::model::task::{Task, TaskState};
@@ -17,8 +20,9 @@ use crate::model::task::{Task, TaskState};
 /// Placement hints that a new task inherits from its slot.
 #[derive(Default)]
 struct SlotHints {
-    /// The node of the slot's previous task, if that left data in a volume there.
-    volume_node: Option<NodeId>,
+    /// In order: the node of the slot's previous task, if that left data in a volume there, and the
+    /// node that a deploy has chosen. A new choice comes first.
+    nodes: [Option<NodeId>; 2],
     /// Tasks whose place the new one may take, because it starts only after they have stopped.
     replaced: Vec<TaskId>,
     memory_policy: MemoryPolicy,
@@ -78,10 +82,16 @@ impl SlotHints {
             slot_tasks.iter().rev().filter_map(|id| tx.task(*id)).find(|it| it.node.is_some());
         // The previous task's node may not have reported its image volumes yet.
         let writes = named_mounts(&task.spec).any(|mount| mount.is_writable())
-            || (volumes::keeps_image_volumes(&tx.service().spec)
+            || (keeps_image_volumes(&tx.service().spec)
                 && !previous.is_some_and(|it| should_leave_node(tx, it)));
         let volume_node = previous.filter(|_| writes).and_then(|it| it.node);
         let volume_node = volume_node.map(|node| volumes::node_after_move(tx, task, node));
+        let choice = |task: &Task| task.service_labels.get(LABEL_PREFERRED_NODE)?.parse().ok();
+        let is_left =
+            |node| previous.is_some_and(|it| it.node == Some(node) && should_leave_node(tx, it));
+        let chosen = choice(task).filter(|node| !tx.is_disk_full(*node) && !is_left(*node));
+        let is_new = previous.and_then(choice) != chosen;
+        let nodes = if is_new { [chosen, volume_node] } else { [volume_node, chosen] };
         let mut replaced = Vec::new();
         if task.desired < TaskState::Running {
             let others = slot_tasks.iter().chain(slots.removing.get(&key).into_iter().flatten());
@@ -90,7 +100,7 @@ impl SlotHints {
                 replaced.extend(handover::predecessors(tx, slot_tasks, task));
             }
         }
-        Self { volume_node, replaced, memory_policy: memory_policy(tx, slot_tasks, id) }
+        Self { nodes, replaced, memory_policy: memory_policy(tx, slot_tasks, id) }
     }
 }
 
@@ -242,22 +252,23 @@ fn choose_node(
     task: &mut Task,
     slot: &SlotHints,
 ) -> Result<NodeId, String> {
-    let location = volumes::locate(tx, task)?;
+    let location = locate(&tx.data, tx.service(), task)?;
     tx.nodes().set_memory_policy(slot.memory_policy);
     let allowed = |node: &NodeId| location.as_ref().is_none_or(|it| it.nodes.contains(node));
-    if let Some(volume_node) = slot.volume_node.filter(allowed)
-        && !tx.nodes().has_repeated_failures(volume_node, task)
-        && let Ok(node) = tx.nodes().place_among(&[volume_node], task, &slot.replaced)
-    {
-        return Ok(node);
+    for node in slot.nodes.into_iter().flatten().filter(allowed) {
+        if !tx.nodes().has_repeated_failures(node, task)
+            && tx.nodes().place_among(&[node], task, &slot.replaced).is_ok()
+        {
+            return Ok(node);
+        }
     }
     if let Some(location) = location {
         let placed = tx.nodes().place_among(&location.nodes, task, &slot.replaced);
         if placed.is_ok() || !location.is_preference {
-            return placed.map_err(|reason| location.explain(tx, task, &reason));
+            return placed.map_err(|reason| location.explain(&tx.data, task, &reason));
         }
     }
-    let preferred = volumes::group_nodes(tx);
+    let preferred = group_nodes(&tx.data, tx.service());
     if !preferred.is_empty()
         && let Ok(node) = tx.nodes().place_among(&preferred, task, &slot.replaced)
     {

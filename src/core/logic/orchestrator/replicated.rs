@@ -7,6 +7,7 @@ use super::{restart, update, volumes};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
+use crate::logic::data::image_volumes;
 use crate::logic::data::named_mounts;
 use crate::model::task::{Task, TaskState};
 
@@ -16,7 +17,7 @@ pub(super) fn scale(tx: &mut Transaction<'_>, replicas: u64) {
     let slots = &slots.occupied;
     let current = u64::try_from(slots.len()).unwrap_or(u64::MAX);
     if current < replicas {
-        let first = volumes::slot_of_image_volumes(tx).unwrap_or(1);
+        let first = image_volumes::slot(&tx.data, &tx.service().spec).unwrap_or(1);
         let free = (first..).map(SlotKey::Slot).filter(|key| !slots.contains_key(key));
         for key in free.take(usize::try_from(replicas - current).unwrap_or(0)) {
             // It may have to wait for a previous task of the slot to stop.
@@ -71,7 +72,7 @@ fn slot_with_original_data(
 ) -> Option<SlotKey> {
     let tasks = slots.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (*key, *id)));
     let tasks = tasks.filter_map(|(key, id)| Some((key, tx.task(id)?)));
-    let keeps_any = volumes::keeps_image_volumes(&tx.service().spec);
+    let keeps_any = image_volumes::keeps_image_volumes(&tx.service().spec);
     let ranks = tasks.filter(|(_, task)| task.is_active()).filter_map(|(key, task)| {
         let has_data = volumes::has_original_data(tx, task);
         let rank = (Reverse(has_data), Reverse(task.status.state), key);

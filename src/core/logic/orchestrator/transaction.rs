@@ -3,16 +3,15 @@
 //! It makes no decisions, and yields no changes if nothing differs. Nodes are scanned only when a
 //! task needs one. The slot index is cached until a task changes.
 
-use std::cell::OnceCell;
 use std::rc::Rc;
 
-use super::{jobs, volumes};
+use super::jobs;
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::allocator::AddressPicker;
-use crate::logic::data::VolumeRecord;
+use crate::logic::data::{Catalog, VolumeRecord, image_volumes};
 use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::scheduler::{NodeTable, Overlay};
 use crate::logic::store::Store;
@@ -25,8 +24,7 @@ use crate::model::resource::Resource;
 use crate::model::service::{Labels, Mode, Service};
 use crate::model::standby::{self, Standby};
 use crate::model::task::{Task, TaskState, TaskStatus};
-use crate::model::volume::{self, NodeVolume};
-use crate::model::volume_copy;
+use crate::model::volume;
 use crate::model::volume_move::{self, VolumeMove};
 
 /// Identifies a task's slot: a number, or a node in a global service.
@@ -54,22 +52,18 @@ pub struct Transaction<'a> {
     pub(super) now: Now,
     node_table: &'a NodeTable,
     last_contact: Option<&'a BTreeMap<NodeId, Time>>,
-    deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
     rng: &'a mut Rng,
     /// Index of the log entry that this transaction becomes.
     pub(super) index: u64,
     /// `None`: removed.
     tasks: BTreeMap<TaskId, Option<Task>>,
     service: Option<Service>,
-    /// By volume name. An empty record is removed.
-    volumes: BTreeMap<String, VolumeRecord>,
+    /// An empty record among its changes is removed.
+    pub(super) data: Catalog<'a>,
     /// Changed volume moves. `None`: removed.
     moves: BTreeMap<u64, Option<VolumeMove>>,
-    /// The store's volume moves, decoded on first use.
-    stored_moves: OnceCell<Vec<VolumeMove>>,
     /// The same for standbys.
     standbys: BTreeMap<u64, Option<Standby>>,
-    stored_standbys: OnceCell<Vec<Standby>>,
     nodes: Option<Overlay<'a>>,
     pub(super) picker: AddressPicker,
     /// Cached until a task changes.
@@ -84,16 +78,13 @@ impl<'a> Transaction<'a> {
             now,
             node_table: nodes,
             last_contact: None,
-            deferred: None,
             rng,
             index: store.index() + 1,
             tasks: BTreeMap::new(),
             service: None,
-            volumes: BTreeMap::new(),
+            data: Catalog::new(store, Some(nodes)),
             moves: BTreeMap::new(),
-            stored_moves: OnceCell::new(),
             standbys: BTreeMap::new(),
-            stored_standbys: OnceCell::new(),
             nodes: None,
             picker: AddressPicker::default(),
             slots: None,
@@ -117,25 +108,8 @@ impl<'a> Transaction<'a> {
         mut self,
         deferred: &'a BTreeMap<NodeId, NodeDescription>,
     ) -> Self {
-        self.deferred = Some(deferred);
+        self.data.deferred = Some(deferred);
         self
-    }
-
-    /// The node's entry for a named volume, if it reports one.
-    pub(super) fn reported_volume(&self, node: NodeId, name: &str) -> Option<&'a NodeVolume> {
-        self.reported_volumes(node).iter().find(|volume| volume.name == name)
-    }
-
-    /// The named volumes that the node reports.
-    pub(super) fn reported_volumes(&self, node: NodeId) -> &'a [NodeVolume] {
-        let deferred = self.deferred.and_then(|all| all.get(&node));
-        let description = deferred.or(self.store.node(node).map(|node| &node.description));
-        description.and_then(|it| it.volumes.as_deref()).unwrap_or_default()
-    }
-
-    /// Whether claims may name a copy and cover bind sources.
-    pub(super) fn identifies_copies(&self) -> bool {
-        self.store.cluster().is_some_and(|cluster| cluster.feature_level >= volume_copy::LEVEL)
     }
 
     /// Whether managers of the first release may still lead the cluster.
@@ -150,11 +124,6 @@ impl<'a> Transaction<'a> {
     /// The node's liveness state.
     pub(super) fn node_state(&self, node: NodeId) -> NodeState {
         self.node_table.state(node)
-    }
-
-    /// Whether a node is down, even if the leader still waits for it.
-    pub(super) fn is_down(&self, node: NodeId) -> bool {
-        self.node_state(node) == NodeState::Down || self.node_table.is_awaited(node)
     }
 
     pub(super) fn is_disk_full(&self, node: NodeId) -> bool {
@@ -327,23 +296,13 @@ impl<'a> Transaction<'a> {
         let mut task = Task {
             id,
             meta: Meta { version: 0, created: wall, updated: wall },
-            service: service.id,
-            service_name: service.spec.name.clone(),
-            slot,
             node,
-            spec: service.spec.task.clone(),
-            spec_version: service.spec_version,
-            service_labels: service.spec.labels.clone(),
-            ports: service.ports.clone(),
-            addresses: Vec::new(),
             desired,
             status: status(TaskState::New, wall, "created"),
             job_iteration: jobs::iteration(service),
             not_before: (delay > Span::ZERO).then(|| Wall(wall.0.saturating_add(delay.0))),
-            generic: Vec::new(),
-            adopted_from: None,
+            ..image_volumes::next_task(&self.data, service, slot)
         };
-        volumes::prepare_task(self, &mut task);
         super::standby::prepare_task(self, &mut task);
         task
     }
@@ -369,34 +328,9 @@ impl<'a> Transaction<'a> {
         self.nodes = None;
     }
 
-    /// The claims on a named volume.
-    pub(super) fn volume(&self, name: &str) -> VolumeRecord {
-        self.volumes.get(name).cloned().unwrap_or_else(|| self.store.volume(name))
-    }
-
-    /// Replaces the claims on a named volume.
-    pub(super) fn set_volume(&mut self, name: &str, record: VolumeRecord) {
-        self.volumes.insert(name.to_owned(), record);
-    }
-
-    /// The volume moves, oldest first, without this transaction's changes.
-    pub(super) fn moves(&self) -> &[VolumeMove] {
-        self.stored_moves.get_or_init(|| self.store.volume_moves())
-    }
-
-    /// The move that locks a volume.
-    pub(super) fn move_of(&self, volume: &str) -> Option<&VolumeMove> {
-        self.moves().iter().find(|it| it.locks(volume))
-    }
-
     /// Replaces or removes a volume move.
     pub(super) fn set_move(&mut self, id: u64, new: Option<VolumeMove>) {
         self.moves.insert(id, new);
-    }
-
-    /// The standbys, without this transaction's changes.
-    pub(super) fn standbys(&self) -> &[Standby] {
-        self.stored_standbys.get_or_init(|| self.store.standbys())
     }
 
     /// Replaces or removes a standby.
@@ -440,7 +374,7 @@ impl<'a> Transaction<'a> {
     #[must_use]
     pub fn into_changes(self) -> Vec<Change> {
         let mut changes = Vec::new();
-        for (name, record) in self.volumes {
+        for (name, record) in self.data.changed {
             let payload = (record != VolumeRecord::default()).then(|| record.encode());
             let key = (volume::RESOURCE_KIND, name);
             changes.extend(resource_change(self.store, self.rng, key, payload));

@@ -3,6 +3,8 @@
 //! Swarm's plugin and cluster volume filters are omitted, since skep has neither. The device filter
 //! is specific to skep: Docker services have no devices. So is the filter for the memory in use.
 
+use std::sync::Arc;
+
 use super::constraint::Constraint;
 use super::{NodeInfo, TASKS_PER_NODE_MAX, platform};
 use crate::model::cluster::FEATURE_LEVEL;
@@ -78,8 +80,10 @@ impl Filter {
         }
     }
 
+    /// With 0 `nodes`, the text has no count.
     fn explain(self, nodes: usize, outdated: &[String]) -> String {
         let on = |problem: &str| match nodes {
+            0 => problem.to_owned(),
             1 => format!("{problem} on 1 node"),
             n => format!("{problem} on {n} nodes"),
         };
@@ -105,6 +109,22 @@ impl Filter {
 /// Whether the node passes all filters.
 pub(super) fn passes(candidate: Candidate<'_>, task: &Task) -> bool {
     Filter::ALL.iter().all(|filter| filter.passes(candidate, task))
+}
+
+/// Checks that a node, once it is connected, could run a task beside these others.
+pub(crate) fn check_fit(node: &Arc<Node>, others: &[&Task], task: &Task) -> Result<(), String> {
+    let mut info = NodeInfo::new(Arc::clone(node), NodeState::Ready);
+    for other in others {
+        let generic = info.claim(other).filter(|_| !other.is_assigned());
+        info.add(&Task {
+            generic: generic.unwrap_or_else(|| other.generic.clone()),
+            ..Task::clone(other)
+        });
+    }
+    let service_tasks = info.services.get(&task.service).copied().unwrap_or(0);
+    let candidate = Candidate { info: &info, service_tasks, is_out_of_memory: false };
+    let failed = Filter::ALL.into_iter().find(|filter| !filter.passes(candidate, task));
+    failed.map_or(Ok(()), |filter| Err(filter.explain(0, &[node.display_name()])))
 }
 
 /// How many nodes each filter rejected.

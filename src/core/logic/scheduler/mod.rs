@@ -21,7 +21,7 @@ pub mod rebalance;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::filter::{has_devices, meets_constraints, supports_platform};
+pub(crate) use self::filter::{check_fit, has_devices, meets_constraints, supports_platform};
 pub(crate) use self::info::NodeInfo;
 pub(crate) use self::load::MemoryPolicy;
 pub use self::nodes::NodeTable;

@@ -22,6 +22,7 @@
 //! extended lease may last. After a restart, a node starts no task on data with a standby until a
 //! leader has confirmed the claim.
 
+pub mod candidates;
 mod health;
 pub mod io;
 pub(crate) mod lease;
@@ -33,6 +34,7 @@ use self::io::{Input, Output, Status};
 use self::plan::Plan;
 use self::tracker::Tracker;
 use crate::base::time::{Now, Time};
+use crate::logic::data::Catalog;
 use crate::logic::manager::Manager;
 
 /// The most operations that run at once, apart from those that tasks wait for. Others wait.
@@ -118,7 +120,7 @@ impl Coordinator {
         let mut old = std::mem::take(&mut self.trackers);
         if let Some(store) = leader.map(Manager::store) {
             for record in store.standbys() {
-                let plan = Plan::of(store, &record);
+                let plan = Plan::of(&Catalog::new(store, None), &record);
                 let known = old.iter().position(|it| it.record.id == record.id);
                 self.trackers.push(match known.map(|at| old.swap_remove(at)) {
                     Some(tracker) => tracker.follow(now, record, plan, out),

@@ -4,18 +4,14 @@ use super::lease::required_lease;
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
-use crate::logic::data::{copy_problem, local_data, named_mounts, shared_data};
-use crate::logic::orchestrator::satisfies_constraints;
+use crate::logic::data::{Catalog, Group, local_data, mounted_names, named_mounts};
 use crate::logic::restore;
 use crate::logic::store::Store;
 use crate::model::lease::Lease;
-use crate::model::local_data::overlaps;
-use crate::model::node::Availability;
 use crate::model::service::{OnDisconnect, Service};
-use crate::model::standby::{Copied, Freshness, LEVEL, Standby};
+use crate::model::standby::{Copied, Freshness, LEVEL, Phase, Standby};
 use crate::model::task::{LEASE, LEASE_MARGIN, Task};
-use crate::model::volume::{describe, is_bind};
-use crate::model::volume_move::GROUP_MAX;
+use crate::model::volume::{Claim, argument, describe};
 
 /// The problem of a standby after the claims were released to its own node.
 pub(crate) const DISPLACED: &str = "services now use their own copy on the standby's node: save \
@@ -50,17 +46,16 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn of(store: &Store, record: &Standby) -> Self {
-        let claims = record.copied.data.iter().flat_map(|name| store.volume(name).claims);
+    pub(crate) fn of(catalog: &Catalog<'_>, record: &Standby) -> Self {
+        let claims = record.copied.data.iter().flat_map(|name| catalog.record(name).claims.clone());
         let claimed: Vec<NodeId> = claims.map(|it| it.node).collect();
         let moved = claimed.first().filter(|_| !claimed.contains(&record.copied.holder));
         let holder = moved.copied().unwrap_or(record.copied.holder);
-        let (data, services) = group(store, holder, &record.copied.data);
+        let (store, group) = (catalog.store, copied_group(catalog, record, holder));
+        let (data, services) = (group.roots(), Vec::from_iter(group.services()));
         // A service that is removed and created again with another image gets its restore point too.
         let mut images = record.copied.images.clone();
-        images.retain(|service, _| {
-            data.iter().any(|it| store.volume(it).claims.iter().any(|it| it.service == *service))
-        });
+        images.retain(|name, _| data.iter().any(|it| catalog.record(it).claim_of(name).is_some()));
         let image = |it: &Service| it.spec.task.container.image.clone();
         let lasting = services.iter().filter(|it| !it.spec.task.container.options.await_attach);
         images.extend(lasting.map(|it| (it.spec.name.to_string(), image(it))));
@@ -82,8 +77,10 @@ impl Plan {
         };
         let held = tasks_on_data(store, holder, record).filter(|it| may_run(it));
         let held = held.filter_map(Task::lease).map(Lease::dead_after);
-        let damage = damage(store, holder, &data);
-        let busy = conflict(store, record, holder);
+        let damage = data.iter().find_map(|name| catalog.problem(name, holder));
+        let damage =
+            damage.map(|it| format!("{it}. 'skep volume promote' uses the standby instead"));
+        let busy = conflict(catalog, record, holder);
         let unconfirmed = || {
             format!(
                 "this standby is newer than the managers' state, and gets no rounds until a deploy or \
@@ -100,11 +97,10 @@ impl Plan {
             is_reported: damage.is_none(),
             round_problem: busy
                 .clone()
-                .or_else(|| check_source(store, holder, &data, &services).err())
+                .or_else(|| check_source(catalog, holder, &group).err())
                 .or(damage)
                 .or_else(|| record.is_unconfirmed.then(unconfirmed)),
-            promotion_problem: busy
-                .or_else(|| check_target(store, record.node, &data, &services).err()),
+            promotion_problem: busy.or_else(|| check_target(catalog, record.node, &group).err()),
             running: service_with(&users, &may_run),
             unfenced: service_with(&users, &is_unfenced),
             dead_after: held.fold(LEASE + LEASE_MARGIN, Span::max),
@@ -149,14 +145,13 @@ impl Plan {
 
 /// Whether a task has to run where the standby's data is. Its service may have been removed.
 pub(crate) fn uses(service: Option<&Service>, task: &Task, record: &Standby) -> bool {
-    let Some(service) = service else {
-        let paths = task.spec.container.mounts.iter().filter_map(|it| it.host_path());
-        return named_mounts(&task.spec)
-            .map(|it| it.name_for(task))
-            .chain(paths)
-            .any(|it| record.covers(&it));
+    let is_affected = |name: &str| {
+        record.covers(name) || (record.excludes(name) && record.phase != Phase::Removing)
     };
-    local_data(&service.spec, task).iter().any(|data| record.covers(&data.name))
+    match service {
+        Some(service) => local_data(&service.spec, task).iter().any(|data| is_affected(&data.name)),
+        None => mounted_names(task).any(|name| is_affected(&name)),
+    }
 }
 
 /// The holder's tasks that use the data, also if an update has since removed their mount of it.
@@ -187,144 +182,72 @@ fn new_leases(store: &Store, record: &Standby, services: &[&Service]) -> Vec<Lea
     services.iter().filter_map(lease).collect()
 }
 
-/// Whether a service uses any of the holder's data.
-pub(crate) fn is_used(store: &Store, holder: NodeId, data: &[String]) -> bool {
-    !group(store, holder, data).1.is_empty()
-}
-
 pub(crate) fn node_name(store: &Store, id: NodeId) -> String {
     store.node(id).map_or_else(|| format!("the removed node {id}"), |it| it.display_name())
 }
 
-/// The holder's data that must be on one node with `seeds`, and the services that use it.
-fn group<'a>(
-    store: &'a Store,
-    holder: NodeId,
-    seeds: &[String],
-) -> (Vec<String>, Vec<&'a Service>) {
-    let is_on_holder = |name: &String| {
-        let (record, node) = (store.volume(name), store.node(holder));
-        let is_reported = node.and_then(|it| it.volume(name)).is_some_and(|it| it.local);
-        record.is_claimed_on(holder) || (is_reported && !record.released.contains(&holder))
+/// The standby's group, with the sorted names of the data that it mounts now and that is not excluded.
+fn copied_group<'a>(catalog: &Catalog<'a>, record: &Standby, holder: NodeId) -> Group<'a> {
+    let mut group = Group::on_node(catalog, &record.copied.data, holder);
+    let mounted = BTreeSet::from_iter(group.members.iter().flat_map(|it| mounted_names(&it.task)));
+    group.names.retain(|name| {
+        let is_needed = mounted.is_empty() || mounted.contains(name) || may_return(catalog, name);
+        is_needed && !record.excludes(name)
+    });
+    group.names.sort();
+    group
+}
+
+/// Whether data that no spec mounts still belongs to a removed service, or to an outdated task.
+fn may_return(catalog: &Catalog<'_>, name: &str) -> bool {
+    let is_open = |claim: &Claim| {
+        catalog.service(&claim.service).is_none()
+            || catalog.tasks_using(name, claim).next().is_some()
     };
-    let may_run_there = |service: &&Service| {
-        let constraints = &service.spec.task.placement.constraints;
-        store.node(holder).is_none_or(|node| satisfies_constraints(node, constraints))
-    };
-    let mut rest = Vec::new();
-    for service in store.services().map(AsRef::as_ref).filter(may_run_there) {
-        let shared = shared_data(&service.spec);
-        for task in store.tasks_of_service(service.id).filter(|it| it.is_active()) {
-            let own = local_data(&service.spec, task).into_iter().map(|it| it.name);
-            rest.push((service, own.chain(shared.clone()).collect()));
-        }
-        rest.push((service, shared));
-    }
-    let (mut names, mut services) = (BTreeSet::from_iter(seeds.iter().cloned()), Vec::new());
-    while let Some(at) =
-        rest.iter().position(|(_, data)| data.iter().any(|a| names.iter().any(|b| overlaps(a, b))))
-    {
-        let (service, data) = rest.swap_remove(at);
-        services.push(service);
-        names.extend(data);
-    }
-    names.retain(is_on_holder);
-    let is_inside =
-        |name: &String| names.iter().any(|it| it.len() < name.len() && overlaps(it, name));
-    (names.iter().filter(|it| !is_inside(it)).cloned().collect(), services)
+    catalog.record(name).claims.iter().any(is_open)
 }
 
 /// Another operation that has the data.
-fn conflict(store: &Store, record: &Standby, holder: NodeId) -> Option<String> {
+fn conflict(catalog: &Catalog<'_>, record: &Standby, holder: NodeId) -> Option<String> {
     if holder == record.node {
         return Some(DISPLACED.to_owned());
     }
-    let moves = store.volume_moves();
-    let moving = record
-        .copied
-        .data
-        .iter()
-        .find_map(|name| Some(moves.iter().find(|it| it.locks(name))?.describe(name)));
+    let moving = record.copied.data.iter().find_map(|it| Some(catalog.move_of(it)?.describe(it)));
     moving.or_else(|| {
-        let mut others = store.standbys().into_iter().filter(|it| it.id != record.id);
+        let mut others = catalog.standbys().iter().filter(|it| it.id != record.id);
         let busy = others.find(|it| it.phase.blocks_tasks() && it.shares_data(record))?;
-        Some(format!("the standby on {} is {}", node_name(store, busy.node), busy.state()))
+        Some(format!("the standby on {} is {}", catalog.node_name(busy.node), busy.state()))
     })
 }
 
-fn check_source(
-    store: &Store,
-    holder: NodeId,
-    data: &[String],
-    services: &[&Service],
-) -> Result<(), String> {
-    let node =
-        store.node(holder).ok_or("the node with the data was removed: promote the standby")?;
-    if node.feature_level() < LEVEL {
-        return Err(format!("{} runs an older release: upgrade skep there", node.display_name()));
-    }
-    if !data.iter().any(|name| store.volume(name).is_claimed_on(holder)) {
-        return Err(
-            "no service claims the data any more: 'skep volume restore --into' brings it back"
-                .to_owned(),
-        );
-    }
-    if data.len() > GROUP_MAX {
-        return Err(format!("more than {GROUP_MAX} volumes would have to be copied together"));
-    }
-    let mut mounts = services.iter().flat_map(|it| named_mounts(&it.spec.task));
-    if let Some(mount) = mounts.find(|it| it.has_driver_options() && it.is_node_local()) {
-        return Err(format!(
-            "volume {:?} has driver options, so skep does not store its data: use a plain volume or a bind mount",
-            mount.name
-        ));
-    }
-    Ok(())
-}
-
-/// Describes an older or missing copy on the holder, which must not replace the standby's.
-fn damage(store: &Store, holder: NodeId, data: &[String]) -> Option<String> {
-    let (node, nodes) = (store.node(holder)?, || store.nodes().map(AsRef::as_ref));
-    let problem = data.iter().find_map(|it| copy_problem(it, &store.volume(it), node, nodes()))?;
-    Some(format!("{problem}. 'skep volume promote' uses the standby instead"))
-}
-
-fn check_target(
-    store: &Store,
-    id: NodeId,
-    data: &[String],
-    services: &[&Service],
-) -> Result<(), String> {
-    let node = store.node(id).ok_or("the standby's node was removed: add a standby on another")?;
-    let host = node.display_name();
-    if node.feature_level() < LEVEL {
-        return Err(format!("{host} runs an older release: upgrade skep there"));
-    }
-    if node.spec.availability != Availability::Active {
-        return Err(format!(
-            "{host} accepts no tasks: run 'skep node update --availability active {host}'"
-        ));
-    }
-    if let Some(it) =
-        services.iter().find(|it| !satisfies_constraints(node, &it.spec.task.placement.constraints))
+fn check_source(catalog: &Catalog<'_>, holder: NodeId, group: &Group<'_>) -> Result<(), String> {
+    catalog.store.node(holder).ok_or("the node with the data was removed: promote the standby")?;
+    check_level(catalog, holder)?;
+    let first = group.names.iter().find(|name| catalog.record(name).is_claimed_on(holder));
+    let first = first.ok_or(
+        "no service claims the data any more: 'skep volume restore --into' brings it back",
+    )?;
+    let mut tasks = catalog.store.tasks_of_node(holder).filter(|task| task.is_active());
+    if group.members.is_empty()
+        && !group.names.iter().any(|name| may_return(catalog, name))
+        && !tasks.any(|task| mounted_names(task).any(|name| group.names.contains(&name)))
     {
         return Err(format!(
-            "{host} does not satisfy the constraints of service {}: change them",
-            it.spec.name
+            "it protects no service, because none mounts its data any more: add a standby for the \
+             data that is in use, and run 'skep volume standby rm {}'",
+            argument(first)
         ));
     }
-    // A promotion would take those files away from that service.
-    let binds = store.volumes().filter(|_| data.iter().any(|it| is_bind(it)));
-    for (name, record) in data.iter().map(|it| (it.clone(), store.volume(it))).chain(binds) {
-        if let Some(claim) = record.claims.iter().find(|it| it.node == id)
-            && data.iter().any(|it| overlaps(it, &name))
-        {
-            return Err(format!(
-                "service {} has its own {} on {host}",
-                claim.service,
-                describe(&name)
-            ));
-        }
-    }
-    Ok(())
+    group.check_copyable()
+}
+
+fn check_target(catalog: &Catalog<'_>, id: NodeId, group: &Group<'_>) -> Result<(), String> {
+    catalog.store.node(id).ok_or("the standby's node was removed: add a standby on another")?;
+    check_level(catalog, id).and_then(|()| group.check_target(catalog, id))
+}
+
+fn check_level(catalog: &Catalog<'_>, node: NodeId) -> Result<(), String> {
+    let outdated =
+        || format!("{} runs an older release: upgrade skep there", catalog.node_name(node));
+    catalog.has_level(LEVEL, &[node]).then_some(()).ok_or_else(outdated)
 }

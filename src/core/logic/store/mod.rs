@@ -121,6 +121,13 @@ impl ResultCache {
 }
 
 impl Store {
+    /// A store with these objects and no history, for queries.
+    pub(crate) fn of_objects(objects: &mut dyn Iterator<Item = Stored>) -> Self {
+        let mut store = Self::default();
+        objects.for_each(|object| drop(store.put(&object)));
+        store
+    }
+
     /// Index of the last applied entry.
     #[must_use]
     pub const fn index(&self) -> u64 {

@@ -25,7 +25,7 @@ mod phase;
 use crate::base::collections::BTreeSet;
 
 pub use self::coordinator::Coordinator;
-use super::data::named_mounts;
+use super::data::mounted_names;
 use super::manager::io::View;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
@@ -169,7 +169,7 @@ pub(crate) fn blocks_final_copy(current: &VolumeMove, task: &Task) -> bool {
 /// The first of the move's volumes that the task mounts.
 #[must_use]
 pub(crate) fn mounted_volume(current: &VolumeMove, task: &Task) -> Option<String> {
-    named_mounts(&task.spec).map(|it| it.name_for(task)).find(|it| current.volumes.contains(it))
+    mounted_names(task).find(|name| current.covers(name))
 }
 
 /// Whether the node's report is complete and omits one of the move's volumes.

@@ -6,20 +6,16 @@ mod warnings;
 
 use crate::base::collections::{BTreeMap, BTreeSet};
 
-pub use self::warnings::{
-    copy_choice_warning, dropped_data_warning, start_first_warning, unclaimed_bind_warning,
-};
-use super::data::{local_data, named_mounts};
+pub use self::warnings::{copy_choice_warning, start_first_warning, unclaimed_bind_warning};
+use super::data::{local_data, named_mounts, sample_task};
 use super::manager::io::View;
-use super::orchestrator::status;
 use super::template::{self, Context};
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Wall;
+use crate::base::id::NodeId;
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::{LABEL_PINNED_NODE, parse_volume_name, path_volume_name};
 use crate::model::node::NodeDescription;
-use crate::model::service::{Mode, Mount, Service, ServiceSpec};
-use crate::model::task::{Task, TaskState};
+use crate::model::service::{Mount, Service, ServiceSpec};
+use crate::model::task::Task;
 
 /// Stands for any slot in an expanded name. No real slot has this number.
 const ANY_SLOT: u64 = u64::MAX;
@@ -61,25 +57,8 @@ fn patterns(view: &View, service: &Service, spec: &ServiceSpec, node: NodeId) ->
     if named_mounts(&spec.task).next().is_none() {
         return Vec::new();
     }
-    let task = Task {
-        id: TaskId::new(0),
-        meta: service.meta,
-        service: service.id,
-        service_name: spec.name.clone(),
-        slot: if matches!(spec.mode, Mode::Global | Mode::GlobalJob) { 0 } else { ANY_SLOT },
-        node: Some(node),
-        spec: spec.task.clone(),
-        spec_version: service.spec_version,
-        service_labels: spec.labels.clone(),
-        ports: Vec::new(),
-        addresses: Vec::new(),
-        desired: TaskState::Running,
-        status: status(TaskState::New, Wall(0), ""),
-        job_iteration: 0,
-        not_before: None,
-        generic: Vec::new(),
-        adopted_from: None,
-    };
+    let sample = sample_task(service, if spec.mode.is_global() { 0 } else { ANY_SLOT });
+    let task = Task { node: Some(node), service_labels: spec.labels.clone(), ..sample };
     let unknown = NodeDescription::default();
     let found = view.nodes.iter().find(|(other, _)| other.id == node);
     let description = found.map_or(&unknown, |(node, _)| &node.description);

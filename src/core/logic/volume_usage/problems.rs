@@ -3,18 +3,17 @@
 
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
-use crate::logic::data::{copy_problem, local_data, named_mounts};
+use crate::logic::data::{Catalog, copy_problem, local_data, named_mounts};
 use crate::logic::manager::io::View;
 use crate::logic::restore::hold_reason;
 use crate::model::service::Service;
-use crate::model::volume::is_bind;
 
 /// Why no task may use the claimed copy of a volume on a node, with the remedy.
 #[must_use]
 pub fn of_copy(view: &View, name: &str, node: NodeId) -> Option<String> {
     // The target of a move may not have reported its copy yet.
     let mut moves = view.volume_moves.iter().filter(|it| !it.phase.is_finished());
-    if moves.any(|it| it.to == node && it.volumes.iter().any(|it| it == name)) {
+    if moves.any(|it| it.to == node && it.covers(name)) {
         return None;
     }
     if view.standbys.iter().any(|it| it.node == node && it.phase.blocks_tasks() && it.covers(name))
@@ -133,10 +132,8 @@ fn split_groups(view: &View) -> Vec<(&str, String)> {
                 continue;
             }
             let host = target.display_name();
-            let remedy = match is_bind(data) {
-                true => format!("move {data} there; see 'skep help stacks'"),
-                false => format!("run 'skep volume move {data} {host}'"),
-            };
+            let remedy =
+                Catalog::with_view(view, |it| it.relocation(data, node.id, Some(target.id)));
             let tmpfs = tmpfs.name;
             found.push((
                 name,

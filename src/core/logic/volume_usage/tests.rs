@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::base::id::TaskId;
+use crate::logic::data::RecordFields;
 use crate::logic::fixture;
 use crate::model::local_data::DataLabels;
 use crate::model::node::NodeState;
+use crate::model::service::Mode;
 use crate::model::service::{
     Labels, Mount, MountKind, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
 };
@@ -47,7 +50,9 @@ fn view(services: Vec<Service>) -> View {
 fn claim(view: &mut View, volume: &str, service: &str, node: NodeId) {
     let (service, node_name) = (service.into(), "old-name".into());
     let claim = Claim { service, node, node_name, provisional: None };
-    view.volumes.entry(volume.into()).or_default().claims.push(claim);
+    let record = view.volumes.entry(volume.into()).or_default();
+    let claims = [&record.claims[..], &[claim]].concat();
+    *record = RecordFields { claims, ..RecordFields::clone(record) }.into();
 }
 
 fn is_referenced(service: Service, name: &str) -> bool {
@@ -155,7 +160,9 @@ fn start_first_warns_of_a_kept_image_volume() {
     ] {
         let mut view = View::default();
         claim(&mut view, "volume", owner, PI2);
-        view.volumes.get_mut("volume").unwrap().image_path = path.to_owned();
+        let record = view.volumes.get_mut("volume").unwrap();
+        *record =
+            RecordFields { image_path: path.to_owned(), ..RecordFields::clone(record) }.into();
         let names_path = start_first_warning(&view, &spec).map(|it| it.contains("VOLUME /kept"));
         assert_eq!(names_path, warns.then_some(true), "{owner} {path}");
     }
@@ -173,7 +180,7 @@ fn several_unclaimed_copies_are_reported() {
     assert_eq!(copy_choice_warning(&view, &constrained), None);
 
     let mut released = view.clone();
-    released.volumes.entry("data".into()).or_default().released.insert(PI1);
+    released.volumes.entry("data".into()).or_default().release(PI1);
     assert_eq!(copy_choice_warning(&released, &db.spec), None);
 
     claim(&mut view, "data", "db", PI2);
@@ -258,30 +265,11 @@ fn problems_name_held_services_and_unusable_copies() {
     for (volume, service) in [("lost", "db"), ("lost", "fine"), ("data", "fine")] {
         claim(&mut view, volume, service, PI1);
     }
-    view.volumes.get_mut("lost").unwrap().released.insert(PI1);
+    view.volumes.get_mut("lost").unwrap().mark_missing(PI1);
     let lines = problems::lines(&view);
     let [db, held] = &lines[..] else { panic!("{lines:?}") };
     assert!(db.starts_with("service db: volume \"lost\" is no longer on pi1"), "{db}");
     assert!(held.contains("the cause") && held.contains("update --force held"), "{held}");
-}
-
-#[test]
-fn an_update_that_drops_claimed_data_gets_a_warning() {
-    let (db, typo) = (service(1, "db", "data", &[]), service(1, "db", "dta", &[]).spec);
-    let named = view(vec![db.clone()]);
-    assert_eq!(dropped_data_warning(&named, &db, &db.spec), None);
-    assert!(dropped_data_warning(&named, &db, &typo).unwrap().contains("volume \"data\""));
-    for (replicas, warns) in [(0, false), (3, true)] {
-        let scaled = ServiceSpec { mode: Mode::Replicated { replicas }, ..db.spec.clone() };
-        assert_eq!(dropped_data_warning(&named, &db, &scaled).is_some(), warns);
-    }
-
-    let db = fixture::service(1, "db");
-    let mut image = view(vec![db.clone()]);
-    let task = Arc::make_mut(&mut image.tasks[0]);
-    task.spec.container.mounts.extend(task.image_mount("/data"));
-    assert_eq!(dropped_data_warning(&image, &db, &db.spec), None);
-    assert!(dropped_data_warning(&image, &db, &typo).unwrap().contains("_data_1"));
 }
 
 #[test]

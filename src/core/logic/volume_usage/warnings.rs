@@ -4,18 +4,15 @@ use std::sync::Arc;
 
 use super::image_path;
 use crate::base::collections::BTreeSet;
-use crate::logic::data::{exclusive_volume, local_data, named_mounts};
+use crate::logic::data::{exclusive_volume, named_mounts};
 use crate::logic::manager::io::View;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::DataLabels;
 use crate::model::node::Node;
 use crate::model::protocol::delivery::clean_path;
-use crate::model::service::{
-    Mode, Mount, MountKind, OnDisconnect, Service, ServiceSpec, UpdateOrder,
-};
-use crate::model::task::Task;
-use crate::model::volume::{Claim, describe};
+use crate::model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec, UpdateOrder};
+use crate::model::volume::Claim;
 
 /// The warning for a spec whose start-first order has no effect, because its tasks are exclusive
 /// or have a volume.
@@ -117,41 +114,5 @@ pub fn unclaimed_bind_warning(current: Option<&ServiceSpec>, spec: &ServiceSpec)
             spec.name,
             paths.join(" and ")
         )
-    })
-}
-
-/// The warning for an update or rollback to `spec` after which a task lacks data that it has claimed.
-#[must_use]
-pub fn dropped_data_warning(view: &View, service: &Service, spec: &ServiceSpec) -> Option<String> {
-    let mut tasks = view.tasks.iter().filter(|it| it.service == service.id && it.is_active());
-    let service_name = &spec.name;
-    let constraints = &spec.task.placement.constraints;
-    let can_spread = spec.mode != service.spec.mode
-        && view.nodes.iter().filter(|(node, _)| satisfies_constraints(node, constraints)).count()
-            > 1;
-    tasks.find_map(|task| {
-        let mut next = Task { spec: spec.task.clone(), ..Task::clone(task) };
-        for mount in task.spec.container.mounts.iter().filter(|it| it.keeps_image_path()) {
-            next.spec.container.mounts.extend(next.image_mount(&mount.target));
-        }
-        let paths = next.spec.container.mounts.iter().filter_map(Mount::host_path);
-        let kept: Vec<_> =
-            named_mounts(&next.spec).map(|it| it.name_for(task)).chain(paths).collect();
-        let mut claimed = local_data(&service.spec, task);
-        claimed.retain(|it| it.makes_claim);
-        if let Some(dropped) = claimed.iter().find(|it| !kept.contains(&it.name)) {
-            return Some(format!(
-                "service {service_name} no longer has {}; that data is kept, and 'skep service \
-                 rollback {service_name}' returns to it",
-                describe(&dropped.name)
-            ));
-        }
-        let unpinned =
-            claimed.first().filter(|_| can_spread && local_data(spec, &next).is_empty())?;
-        Some(format!(
-            "several replicas of service {service_name} do not stay with {}, and start empty on \
-             other nodes: constrain the service to one node, or use NFS",
-            describe(&unpinned.name)
-        ))
     })
 }

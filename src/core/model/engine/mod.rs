@@ -8,6 +8,7 @@ pub mod archive;
 pub mod container;
 pub mod container_spec;
 pub mod decode;
+pub mod deploy;
 pub mod diagnosis;
 pub mod disk_usage;
 pub mod event;

@@ -21,6 +21,8 @@ engine! {
             settings: StandbySettings,
         }
         omit {
+            /// The group's data that is not copied.
+            excluded: Vec<String>,
             /// The copy has every write that is older than this. Absent if that is unknown.
             age: Option<u64>,
             /// Absent until the leader has finished a round.
@@ -64,7 +66,14 @@ engine! {
 
     /// The body of `POST /skep/standbys`. The leader chooses a node that is not named.
     StandbyRequest {
-        omit { name: String, node: String, settings: StandbySettings }
+        omit {
+            name: String,
+            node: String,
+            settings: StandbySettings,
+            /// The group's volumes and bind sources to leave out, and those to copy in any case.
+            exclude: Vec<String>,
+            include: Vec<String>,
+        }
     }
 
     /// An item of `GET /skep/restore-points`.
@@ -95,9 +104,7 @@ impl Standby {
     /// Whether it keeps this volume or bind source.
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
-        self.data
-            .iter()
-            .any(|it| it.len() <= name.len() && crate::model::local_data::overlaps(it, name))
+        self.data.iter().any(|it| crate::model::local_data::contains(it, name))
     }
 }
 

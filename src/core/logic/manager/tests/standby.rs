@@ -40,7 +40,7 @@ impl Swarm {
     ) -> Result<(), String> {
         let (name, node) = (name.to_owned(), Some(NodeId::new(node)));
         let settings = Settings { failover_after, ..Settings::default() };
-        self.execute(Command::Standby(StandbyCommand::Add { name, node, settings }))
+        self.execute(Command::Standby(StandbyCommand::Add { name, node, settings, excluded: None }))
     }
 
     pub(super) fn set_freshness(&mut self, freshness: Freshness) {

@@ -528,14 +528,26 @@ fn standby_record(phase: standby::Phase) -> Standby {
         freshness: Freshness::Current,
     };
     let (name, node, error) = ("data".to_owned(), NodeId::new(3), "reason".to_owned());
-    Standby { id: 300, step: 301, name, node, settings, copied, phase, error, is_unconfirmed: true }
+    Standby {
+        id: 300,
+        step: 301,
+        name,
+        node,
+        settings,
+        copied,
+        phase,
+        error,
+        is_unconfirmed: true,
+        excluded: Vec::new(),
+    }
 }
 
 fn standby_commands() -> Vec<StandbyCommand> {
     use StandbyCommand::{Abort, Add, Advance, Begin, Remove, Update};
     let Standby { id, step, name, node, settings, copied, error, .. } =
         standby_record(standby::Phase::Copying);
-    let mut commands = vec![Add { name, node: Some(node), settings }, Remove { id }];
+    let mut commands =
+        vec![Add { name, node: Some(node), settings, excluded: None }, Remove { id }];
     commands.extend(GOALS.map(|goal| Begin { id, goal }));
     commands.extend(
         FRESHNESS.map(|freshness| Update { step, copied: Copied { freshness, ..copied.clone() } }),

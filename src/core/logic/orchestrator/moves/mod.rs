@@ -6,13 +6,12 @@
 mod commands;
 mod plan;
 
+pub(super) use self::commands::abort_released;
 pub(crate) use self::commands::execute;
-pub(super) use self::commands::{abort_released, move_claims, require_moved_copies};
 use super::standby;
 use super::transaction::Transaction;
-use crate::base::id::NodeId;
 use crate::base::time::Span;
-use crate::logic::data::named_mounts;
+use crate::logic::data::mounted_names;
 use crate::logic::volume_moves::mounted_volume;
 use crate::model::task::{Task, TaskState};
 use crate::model::volume_move::{Phase, VolumeMove};
@@ -47,13 +46,12 @@ pub(super) fn delays_drain(tx: &Transaction<'_>, task: &Task) -> bool {
 
 /// Why a task must not be assigned yet. `task.node` is the node that it would get, if that is known.
 pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
-    let moving = named_mounts(&task.spec).find_map(|mount| {
-        let name = mount.name_for(task);
-        let current = tx.move_of(&name)?;
+    let moving = mounted_names(task).find_map(|name| {
+        let current = tx.data.move_of(&name)?;
         let is_blocked = if current.phase.blocks_tasks() {
-            let claims = tx.volume(&name).claims;
-            let claim = claims.iter().find(|claim| claim.service == task.service_name.as_str());
-            let node = task.node.or(claim.map(|claim| claim.node));
+            let claimed =
+                tx.data.record(&name).claim_of(task.service_name.as_str()).map(|it| it.node);
+            let node = task.node.or(claimed);
             node.is_none_or(|node| node == current.from || node == current.to)
         } else {
             // The source's copy is outdated, and is about to be removed.
@@ -64,11 +62,6 @@ pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
     moving.or_else(|| standby::blocker(tx, task))
 }
 
-/// The node that has just received the volume, and may not have reported it yet.
-pub(super) fn published_on(tx: &Transaction<'_>, name: &str) -> Option<NodeId> {
-    tx.move_of(name).filter(|it| it.phase == Phase::Published).map(|it| it.to)
-}
-
 /// Whether the task is assigned to the source of a move in a matching phase, and mounts one of its
 /// volumes.
 fn is_on_source(tx: &Transaction<'_>, task: &Task, matches: fn(Phase) -> bool) -> bool {
@@ -76,6 +69,6 @@ fn is_on_source(tx: &Transaction<'_>, task: &Task, matches: fn(Phase) -> bool) -
         matches(it.phase) && task.node == Some(it.from) && mounted_volume(it, task).is_some()
     };
     task.is_assigned()
-        && named_mounts(&task.spec).next().is_some()
-        && tx.moves().iter().any(affects)
+        && !task.spec.container.mounts.is_empty()
+        && tx.data.moves().iter().any(affects)
 }

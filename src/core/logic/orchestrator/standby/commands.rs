@@ -1,19 +1,18 @@
 //! Adds standbys and changes their phases. Each command becomes one log entry.
 
-use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
+use crate::logic::data::Group;
 use crate::logic::manager::io::CommandError;
-use crate::logic::orchestrator::moves::{move_claims, require_moved_copies};
 use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::orchestrator::volumes::claimed_beside;
 use crate::logic::restore::hold_reason;
-use crate::logic::standby::plan::{DISPLACED, Plan, is_used, node_name, tasks_on_data};
+use crate::logic::standby::candidates;
+use crate::logic::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
 use crate::model::lease::Lease;
 use crate::model::node::NodeState;
 use crate::model::standby::{
-    Copied, Freshness, Goal, Phase, STANDBYS_MAX, Settings, Standby, StandbyCommand,
+    Freshness, Goal, Phase, STANDBYS_MAX, Settings, Standby, StandbyCommand,
 };
-use crate::model::volume::{describe, is_bind};
+use crate::model::volume::describe;
 use crate::model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
 
 /// Validates a command, and writes its changes to the transaction.
@@ -25,14 +24,14 @@ pub(crate) fn execute(
     command: StandbyCommand,
 ) -> Result<(), CommandError> {
     use StandbyCommand::{Abort, Add, Advance, Begin, Remove, Update};
-    let found = tx.standbys().iter().find(|it| match &command {
+    let found = tx.data.standbys().iter().find(|it| match &command {
         Add { .. } => false,
         Remove { id } | Begin { id, .. } => it.id == *id,
         Update { step, .. } | Advance { step } | Abort { step, .. } => it.step == *step,
     });
     let record = found.cloned().ok_or(CommandError::OutOfSequence);
     let result = match command {
-        Add { name, node, settings } => add(tx, &name, node, settings)
+        Add { name, node, settings, excluded } => add(tx, &name, node, settings, excluded)
             .map_err(|reason| format!("cannot add a standby for {}: {reason}", describe(&name))),
         Remove { .. } => remove(tx, record?),
         Begin { goal, .. } => begin(tx, record?, goal),
@@ -48,9 +47,11 @@ fn add(
     name: &str,
     node: Option<NodeId>,
     settings: Settings,
+    excluded: Option<Vec<String>>,
 ) -> Result<(), String> {
     settings.check()?;
     let (lost, mut existing): (Vec<_>, Vec<_>) = tx
+        .data
         .standbys()
         .iter()
         .filter(|it| it.covers(name))
@@ -64,75 +65,16 @@ fn add(
         existing.retain(|it| !it.is_unconfirmed || node == Some(it.node));
     }
     if !existing.is_empty() {
+        for (record, excluded) in existing.iter_mut().zip(excluded.iter().cycle()) {
+            record.excluded.clone_from(excluded);
+        }
         return change_settings(tx, existing, settings);
     }
-    if tx.standbys().len() >= STANDBYS_MAX {
+    if tx.data.standbys().len() >= STANDBYS_MAX {
         return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one"));
     }
-    let holders: BTreeSet<NodeId> = tx.volume(name).claims.iter().map(|it| it.node).collect();
-    let holder = match Vec::from_iter(holders)[..] {
-        [holder] if node == Some(holder) => return Err(format!("it is on {}: choose another node", node_name(tx.store, holder))),
-        [holder] => holder,
-        [] => return Err("no service has claimed it: start a service that writes to it, and see 'skep volume ls --cluster --binds'".to_owned()),
-        _ => return Err("services use separate copies on several nodes: give each its own name".to_owned()),
-    };
-    let data = initial_data(tx, name, holder);
-    let nodes = tx.store.nodes().map(|it| it.id);
-    let mut nodes: Vec<_> =
-        nodes.filter(|it| *it != holder && node.is_none_or(|node| node == *it)).collect();
-    nodes.sort_by_key(|node| tx.standbys().iter().filter(|it| it.node == *node).count());
-    let (id, mut refusal) = (next_step(tx), "the swarm has no other node: join one".to_owned());
-    for node in nodes {
-        let copied = Copied {
-            holder,
-            data: data.clone(),
-            images: <_>::default(),
-            freshness: Freshness::Incomplete,
-        };
-        let record = Standby {
-            id,
-            step: id,
-            name: name.to_owned(),
-            node,
-            settings,
-            copied,
-            phase: Phase::Copying,
-            error: String::new(),
-            is_unconfirmed: false,
-        };
-        let plan = Plan::of(tx.store, &record);
-        let is_deleting = tx.standbys().iter().any(|it| it.node == node && it.name == name);
-        let deleting =
-            is_deleting.then(|| "its previous copy is being deleted: try again".to_owned());
-        match plan
-            .round_problem
-            .or(plan.promotion_problem)
-            .or(check_ready(tx, node).err())
-            .or(deleting)
-        {
-            Some(problem) => refusal = problem,
-            None => return put(tx, Standby { copied: plan.wanted, ..record }),
-        }
-    }
-    Err(refusal)
-}
-
-/// The named data. If no service uses it, also what removed services have claimed beside it.
-fn initial_data(tx: &Transaction<'_>, name: &str, holder: NodeId) -> Vec<String> {
-    let mut data = vec![name.to_owned()];
-    if is_used(tx.store, holder, &data) {
-        return data;
-    }
-    let mut next = 0;
-    while let Some(name) = data.get(next) {
-        for (other, _) in claimed_beside(tx, name, holder) {
-            if !data.contains(&other) {
-                data.push(other);
-            }
-        }
-        next += 1;
-    }
-    data
+    let record = candidates::find(&tx.data, name, node, &excluded.unwrap_or_default())?.remove(0);
+    enter(tx, Standby { id: next_step(tx), settings, ..record }, Phase::Copying)
 }
 
 /// Also confirms the standbys. Fails if the data is now on each standby's own node.
@@ -142,7 +84,7 @@ fn change_settings(
     settings: Settings,
 ) -> Result<(), String> {
     let is_displaced = |it: &Standby| {
-        it.phase == Phase::Copying && Plan::of(tx.store, it).wanted.holder == it.node
+        it.phase == Phase::Copying && Plan::of(&tx.data, it).wanted.holder == it.node
     };
     if records.iter().all(is_displaced) {
         return Err(DISPLACED.to_owned());
@@ -160,7 +102,7 @@ fn remove(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
         Phase::Restoring => Err("a restore is changing the files, and only the standby has a complete copy: wait for the restore, or promote the standby".to_owned()),
         Phase::Publishing if record.error.is_empty() => Err(format!(
             "the standby is being promoted, and services need its copy: wait for {}, or remove that node if it is lost",
-            node_name(tx.store, record.node)
+            tx.data.node_name(record.node)
         )),
         // The claims name this copy, so its files stay.
         Phase::Publishing => {
@@ -172,7 +114,7 @@ fn remove(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
 }
 
 fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<(), String> {
-    let plan = Plan::of(tx.store, &record);
+    let plan = Plan::of(&tx.data, &record);
     // Even a connected holder may be unable to finish a restore. Its files may be a mixture, so it
     // gets no last round.
     let is_stranded = record.phase == Phase::Restoring && goal == Goal::Promotion;
@@ -192,7 +134,10 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
         Goal::Failover => plan.failover_problem(&record),
         Goal::Switchover | Goal::Restore(_) => {
             check_ready(tx, plan.wanted.holder)?;
-            check_updates(tx, &record).filter(|_| goal == Goal::Switchover).map_or(Ok(()), Err)?;
+            if goal == Goal::Switchover {
+                Group::on_node(&tx.data, &plan.wanted.data, plan.wanted.holder)
+                    .check_updates(&tx.data)?;
+            }
             record.copied.data.clone_from(&plan.wanted.data);
             plan.group_problem(&record)
                 .or(plan.round_problem)
@@ -220,24 +165,11 @@ fn check_holds(tx: &Transaction<'_>, record: &Standby, holder: NodeId) -> Option
     })
 }
 
-/// A switchover would replace a working task with one whose spec is untested, or is known to fail.
-fn check_updates(tx: &Transaction<'_>, record: &Standby) -> Option<String> {
-    tx.store.tasks_of_node(record.copied.holder).filter(|it| it.is_active()).find_map(|task| {
-        let service =
-            tx.service_of(task).filter(|it| task.is_outdated(it) && it.runs().is_none())?;
-        let text = format!(
-            "the update of service {} is not complete: wait for it, or roll it back",
-            service.spec.name
-        );
-        super::uses(Some(service), task, record).then_some(text)
-    })
-}
-
 fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> {
     let holder = record.copied.holder;
     match record.phase {
         Phase::Stopping(goal) => {
-            let plan = Plan::of(tx.store, &record);
+            let plan = Plan::of(&tx.data, &record);
             if let Some(problem) = plan.group_problem(&record).filter(|_| goal != Goal::Promotion) {
                 return abort(tx, record, problem);
             }
@@ -269,30 +201,15 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
 fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
     let (from, to) = (record.copied.holder, record.node);
     shorten_expired_leases(tx, &record);
-    let volumes = Vec::from_iter(record.copied.data.iter().filter(|it| !is_bind(it)).cloned());
-    move_claims(tx, &volumes, from, to);
-    require_moved_copies(tx, next_step(tx), &volumes, from, to);
-    let store = tx.store;
-    for (path, old) in store.volumes().filter(|(name, _)| is_bind(name)) {
-        let is_copied = record
-            .copied
-            .data
-            .iter()
-            .any(|it| it.len() <= path.len() && crate::model::local_data::overlaps(it, &path));
-        if is_copied && old.is_claimed_on(from) {
-            move_claims(tx, std::slice::from_ref(&path), from, to);
-            let mut moved = tx.volume(&path);
-            moved.released.clear();
-            if let Some(copy) = moved.copies.remove(&from) {
-                moved.copies.insert(to, copy);
-            }
-            tx.set_volume(&path, moved);
-        }
-    }
+    let (step, host) = (next_step(tx), tx.data.node_name(to));
+    let mut excluded = Group::on_node(&tx.data, &record.copied.data, from).names;
+    excluded.retain(|name| record.excludes(name) && !record.covers(name));
+    tx.data.switch(&record.copied.data, from, to, Some(step));
+    excluded.iter().for_each(|name| tx.data.edit(name).transfer(from, to, &host));
     // Two groups that have merged may each have had a standby on this node.
     let is_twin =
         |it: &&Standby| it.id != record.id && it.node == to && it.copied.data == record.copied.data;
-    let twins = Vec::from_iter(tx.standbys().iter().filter(is_twin).cloned());
+    let twins = Vec::from_iter(tx.data.standbys().iter().filter(is_twin).cloned());
     twins.into_iter().try_for_each(|it| put(tx, Standby { phase: Phase::Removing, ..it }))?;
     enter(tx, record, Phase::Publishing)
 }
@@ -328,7 +245,7 @@ fn check_ready(tx: &Transaction<'_>, node: NodeId) -> Result<(), String> {
     if tx.store.node(node).is_some() && tx.node_state(node) == NodeState::Ready {
         return Ok(());
     }
-    Err(format!("{} is not connected: see 'skep node ls'", node_name(tx.store, node)))
+    Err(format!("{} is not connected: see 'skep node ls'", plan::node_name(tx.store, node)))
 }
 
 fn next_step(tx: &Transaction<'_>) -> u64 {

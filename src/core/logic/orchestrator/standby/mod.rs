@@ -6,15 +6,15 @@ mod commands;
 
 pub(crate) use self::commands::execute;
 use super::transaction::Transaction;
-use super::volumes::problem;
 use crate::base::id::NodeId;
+use crate::logic::data::Catalog;
 use crate::logic::standby::lease::required_lease;
-use crate::logic::standby::plan::{node_name, uses};
+use crate::logic::standby::plan::uses;
 use crate::model::lease::Lease;
 use crate::model::node::NodeState;
 use crate::model::standby::{Freshness, Standby};
 use crate::model::task::Task;
-use crate::model::volume::describe;
+use crate::model::volume::{argument, describe};
 
 /// Gives a new task a lease if its data fails over automatically.
 pub(super) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {
@@ -49,43 +49,49 @@ pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
 }
 
 /// Fails if the user would give up data that a standby could replace, or that it is working on.
-pub(super) fn check_release(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
-    check_idle(tx, name)?;
-    match tx.standbys().iter().find(|it| it.can_replace(name) && tx.store.node(it.node).is_some()) {
+pub(super) fn check_release(data: &Catalog<'_>, name: &str) -> Result<(), String> {
+    check_idle(data, name)?;
+    match data
+        .standbys()
+        .iter()
+        .find(|it| it.can_replace(name) && data.store.node(it.node).is_some())
+    {
         Some(record) => Err(format!(
             "{} has a standby on {}: use that copy with 'skep volume promote {name}', or first \
              delete it with 'skep volume standby rm {name}'",
             describe(name),
-            node_name(tx.store, record.node)
+            data.node_name(record.node)
         )),
         None => Ok(()),
     }
 }
 
 /// Fails if the volume must not move to this node.
-pub(super) fn check_move(tx: &Transaction<'_>, name: &str, to: NodeId) -> Result<(), String> {
-    if tx.standbys().iter().any(|it| it.covers(name) && it.node == to) {
-        let host = node_name(tx.store, to);
+pub(super) fn check_move(data: &Catalog<'_>, name: &str, to: NodeId) -> Result<(), String> {
+    if data.standbys().iter().any(|it| it.covers(name) && it.node == to) {
+        let host = data.node_name(to);
         return Err(format!(
-            "{host} has the standby of volume {name:?}: run 'skep volume promote {name} {host}' instead"
+            "{host} has the standby of {}: run 'skep volume promote {} {host}' instead",
+            describe(name),
+            argument(name)
         ));
     }
-    check_idle(tx, name)
+    check_idle(data, name)
 }
 
 /// Fails if the volume's standby also covers data that is missing or outdated on `from`. After a
 /// move of the volume alone, a promotion would bring back only a part of the standby's instant.
-pub(super) fn check_intact(tx: &Transaction<'_>, name: &str, from: NodeId) -> Result<(), String> {
-    let records = tx.standbys().iter().filter(|it| it.can_replace(name));
-    let damage = records.flat_map(|it| &it.copied.data).find_map(|it| problem(tx, it, from));
+pub(super) fn check_intact(data: &Catalog<'_>, name: &str, from: NodeId) -> Result<(), String> {
+    let records = data.standbys().iter().filter(|it| it.can_replace(name));
+    let damage = records.flat_map(|it| &it.copied.data).find_map(|it| data.problem(it, from));
     damage.map_or(Ok(()), |it| {
         Err(format!("{it}. 'skep volume promote {name}' uses the standby of both volumes instead"))
     })
 }
 
 /// Fails during a promotion or a restore.
-pub(super) fn check_idle(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
-    let busy = tx.standbys().iter().find(|it| it.covers(name) && it.phase.blocks_tasks());
+pub(super) fn check_idle(data: &Catalog<'_>, name: &str) -> Result<(), String> {
+    let busy = data.standbys().iter().find(|it| it.covers(name) && it.phase.blocks_tasks());
     busy.map_or(Ok(()), |it| {
         Err(format!(
             "the standby of {} is {}: see 'skep volume standby ls'",
@@ -101,5 +107,5 @@ fn lease_for(tx: &Transaction<'_>, task: &Task) -> Option<Lease> {
 }
 
 fn of_task<'a>(tx: &'a Transaction<'_>, task: &'a Task) -> impl Iterator<Item = &'a Standby> {
-    tx.standbys().iter().filter(|it| uses(tx.service_of(task), task, it))
+    tx.data.standbys().iter().filter(|it| uses(tx.service_of(task), task, it))
 }

@@ -106,7 +106,7 @@ impl Harness {
         for name in
             named_mounts(&starting.spec).filter(is_exclusive).map(|mount| mount.name_for(starting))
         {
-            let claims = self.store.volume(&name).claims;
+            let claims = self.store.volume(&name).claims.clone();
             let Some(claim) = claims.iter().find(|claim| claim.service == "web") else { continue };
             assert_eq!(Some(claim.node), starting.node, "not on the node of {name}: {starting:#?}");
             let mut others = self.store.tasks_of_slot(SERVICE, starting.slot);

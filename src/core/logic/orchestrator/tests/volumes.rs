@@ -15,15 +15,7 @@ impl Harness {
     pub(super) fn claim(&mut self, text: &str) {
         let (volume, node) = text.split_once(' ').expect("a volume and a node");
         self.edit(|tx| {
-            let mut record = tx.volume(volume);
-            let (service, node_name) = ("other".to_owned(), node.to_owned());
-            record.claims.push(Claim {
-                service,
-                node: node_id(node),
-                node_name,
-                provisional: None,
-            });
-            tx.set_volume(volume, record);
+            tx.data.edit(volume).claim("other", tx.store.node(node_id(node)).unwrap(), None)
         });
     }
 

@@ -4,10 +4,7 @@
 //! user must choose a node if the data has a standby, or if another node has content at a bind's
 //! path.
 
-use super::{
-    add_claim, claimable_data, copies, highest_generation, identity, is_available, is_remote,
-    node_name, tasks_using,
-};
+use super::{add_claim, claimable_data, identity};
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::data::VolumeRecord;
@@ -17,7 +14,6 @@ use crate::logic::orchestrator::{moves, standby};
 use crate::model::name::Name;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::service::Service;
-use crate::model::task::Task;
 use crate::model::volume::{Claim, ClaimCommand, describe, is_bind};
 use crate::model::volume_copy::Stamp;
 use crate::model::volume_move::{Phase, VolumeMove};
@@ -37,37 +33,35 @@ pub(crate) fn release(
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {
     check_not_moving(tx, name)?;
-    standby::check_release(tx, name)?;
-    let mut record = tx.volume(name);
-    let unavailable = |node: &NodeId| is_down(*node) || !is_available(tx, *node);
+    standby::check_release(&tx.data, name)?;
+    let mut record = tx.data.record(name);
+    let unavailable = |node: &NodeId| is_down(*node) || !tx.data.is_available(*node);
     let mut nodes = replaceable_nodes(tx, name, &record, None, unavailable)?;
     let claimed = nodes.clone();
-    nodes.extend(copies(tx, name).filter(unavailable));
+    nodes.extend(tx.data.copies(name).into_iter().filter(unavailable));
     if nodes.is_empty() {
         return Err(format!(
             "{} has no claim, and no copy on an unavailable node: see 'skep volume ls --cluster'",
             describe(name)
         ));
     }
-    let has_problem = |node: &NodeId| identity::problem(tx, name, *node).is_some();
+    let has_problem = |node: &NodeId| tx.data.problem(name, *node).is_some();
     let is_candidate = |node: &NodeId| {
         let is_kept = record.is_claimed_on(*node) && !claimed.contains(node);
         let is_given_up = nodes.contains(node) && !has_problem(node);
-        tx.reported_volume(*node, name).is_some()
-            && !(is_kept || is_given_up || unavailable(node) || is_remote(tx, *node, name))
+        !is_bind(name)
+            && tx.data.reported(*node, name).is_some()
+            && !(is_kept || is_given_up || unavailable(node) || tx.data.is_remote(*node, name))
     };
     let candidates: Vec<_> = tx.store.nodes().map(|it| it.id).filter(is_candidate).collect();
     if candidates.len() > 1 && !claimed.is_empty() {
-        let hosts: Vec<_> = candidates.iter().map(|node| node_name(tx, *node, name)).collect();
         return Err(format!(
             "volume {name:?} has copies on {}: choose one with 'skep volume release --to NODE {name}'",
-            hosts.join(", ")
+            tx.data.node_names(&candidates)
         ));
     }
-    record.claims.retain(|claim| !nodes.contains(&claim.node));
-    record.copies.retain(|node, _| !nodes.contains(node));
-    record.released.extend(&nodes);
-    record.released.retain(|node| claimed.is_empty() || !candidates.contains(node));
+    nodes.iter().for_each(|node| record.release(*node));
+    record.reinstate(|node| !claimed.is_empty() && candidates.contains(&node));
     finish(tx, name, record, &nodes);
     Ok(())
 }
@@ -94,9 +88,9 @@ fn choose(
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {
     check_not_moving(tx, name)?;
-    standby::check_idle(tx, name)?;
+    standby::check_idle(&tx.data, name)?;
     let node = tx.store.node(to).ok_or_else(|| format!("node {to} not found"))?;
-    let (mut record, host) = (tx.volume(name), node.display_name());
+    let (mut record, host) = (tx.data.record(name), node.display_name());
     if is_bind(name) && record.claims.is_empty() {
         return Err(format!("no service has claimed {}", describe(name)));
     }
@@ -106,12 +100,9 @@ fn choose(
              --cluster' for its copies"
         ));
     }
-    let unavailable = |node: &NodeId| is_down(*node) || !is_available(tx, *node);
+    let unavailable = |node: &NodeId| is_down(*node) || !tx.data.is_available(*node);
     let mut nodes = replaceable_nodes(tx, name, &record, Some(to), unavailable)?;
-    for claim in record.claims.iter_mut().filter(|claim| nodes.contains(&claim.node)) {
-        (claim.node, claim.provisional) = (to, None);
-        claim.node_name.clone_from(&host);
-    }
+    nodes.iter().for_each(|from| record.transfer(*from, to, &host));
     let others = tx.store.nodes().filter(|it| it.volume(name).is_some()).map(|it| it.id);
     nodes.extend(others.filter(|node| !record.is_claimed_on(*node)));
     nodes.remove(&to);
@@ -119,8 +110,8 @@ fn choose(
     for task in nodes.iter().flat_map(|node| tx.store.tasks_of_node(*node)) {
         let service = task.service_name.as_str();
         let is_writer = task.is_active() && claimable_data(tx, task).iter().any(|it| it == name);
-        if is_writer && record.claims.iter().all(|claim| claim.service != service) {
-            add_claim(tx, &mut record, service, to, None);
+        if is_writer && record.claim_of(service).is_none() {
+            record.claim(service, node, None);
         }
     }
     // Without a claim, the chosen copy would get no generation until a task starts.
@@ -130,21 +121,27 @@ fn choose(
                 .any(|it| it.name == name && it.is_writable() && it.pins(spec.mode))
     };
     if record.claims.is_empty()
-        && !is_remote(tx, to, name)
+        && !tx.data.is_remote(to, name)
         && let Some(service) = tx.store.services().find(|it| is_writer(it))
     {
-        add_claim(tx, &mut record, service.spec.name.as_str(), to, None);
+        record.claim(service.spec.name.as_str(), node, None);
     }
-    record.released.extend(&nodes);
-    record.released.remove(&to);
+    let old = tx.data.record(name);
+    nodes.iter().for_each(|other| record.release(*other));
+    // A path that was released earlier may have been left out of a standby.
+    nodes.iter().filter(|it| !old.is_released(**it)).for_each(|other| record.supersede(*other));
+    record.reinstate(|other| other == to);
     // The chosen copy gets the next generation.
-    record.copies.retain(|node, _| *node != to && !nodes.contains(node));
-    let source = tx.move_of(name).map(|it| it.from).filter(|it| nodes.contains(it));
+    record.forget_copies(|other| other == to);
+    if is_bind(name) && !old.copies.is_empty() {
+        record.require_path(to);
+    }
+    let source = tx.data.move_of(name).map(|it| it.from).filter(|it| nodes.contains(it));
     finish(tx, name, record, &nodes);
     // An aborted move returns to its source, which the user has not chosen either.
-    let mut record = tx.volume(name);
-    record.released.extend(source.filter(|it| tx.store.node(*it).is_some()));
-    tx.set_volume(name, record);
+    if let Some(source) = source.filter(|it| tx.store.node(*it).is_some()) {
+        tx.data.edit(name).release(source);
+    }
     Ok(())
 }
 
@@ -164,18 +161,25 @@ fn claim_bind(
     if let Some(node) = node.filter(|node| tx.store.node(*node).is_none()) {
         return Err(format!("node {node} not found"));
     }
-    let mut record = tx.volume(path);
-    let is_leaving = |claim: &&Claim| claim.service == service && Some(claim.node) != node;
-    if let Some(claim) = record.claims.iter().filter(is_leaving).find(|it| is_in_use(tx, path, it))
-    {
-        return Err(in_use_error(path, claim));
+    let record = tx.data.record(path);
+    if let Some(old) = record.claim_of(service).filter(|claim| Some(claim.node) != node) {
+        if is_in_use(tx, path, old) {
+            return Err(in_use_error(path, old));
+        }
+        // The CLI of 0.7.0 asks for this if another node has content at the path.
+        if tx.data.is_gone(old.node) && record.copies.contains_key(&old.node) {
+            let remedy = tx.data.relocation(path, old.node, node);
+            return Err(format!("{} is on {}: {remedy}", describe(path), old.node_name));
+        }
+        let has_stamp = tx.data.reported(old.node, path).is_some();
+        let record = tx.data.edit(path);
+        record.drop_claims(|claim| claim == old);
+        if has_stamp && !record.is_claimed_on(old.node) {
+            record.release(old.node);
+        }
     }
-    record.claims.retain(|claim| claim.service != service);
-    if let Some(node) = node {
-        add_claim(tx, &mut record, service, node, None);
-        record.copies.remove(&node);
-    }
-    tx.set_volume(path, record);
+    node.into_iter().for_each(|node| add_claim(tx, path, service, node, None));
+    tx.data.edit(path).forget_copies(|other| Some(other) == node);
     identity::update_record(tx, path);
     Ok(())
 }
@@ -187,11 +191,12 @@ fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     let is_stranded = |it: &VolumeMove| {
         // After a restore, the target may have a copy that a later move or an import has made.
         let moved = Stamp::of_move(it.id, name).id;
-        let found = tx.reported_volume(it.to, name).map(|volume| volume.stamp.id);
+        let found = tx.data.reported(it.to, name).map(|volume| volume.stamp.id);
         let has_other = found.is_some_and(|id| id != 0 && id != moved);
-        it.phase == Phase::Committed && lacks_volume(it.from) && (lacks_volume(it.to) || has_other)
+        let is_unpublished = lacks_volume(it.to) || (is_bind(name) && found.is_none());
+        it.phase == Phase::Committed && lacks_volume(it.from) && (is_unpublished || has_other)
     };
-    let unpublished = tx.move_of(name).filter(|it| it.phase < Phase::Published);
+    let unpublished = tx.data.move_of(name).filter(|it| it.phase < Phase::Published);
     let Some(current) = unpublished.filter(|it| !is_stranded(it)) else {
         return Ok(());
     };
@@ -206,8 +211,7 @@ fn replaceable_nodes(
     kept: Option<NodeId>,
     unavailable: impl Fn(&NodeId) -> bool,
 ) -> Result<BTreeSet<NodeId>, String> {
-    let is_unusable =
-        |node: &NodeId| unavailable(node) || identity::problem(tx, name, *node).is_some();
+    let is_unusable = |node: &NodeId| unavailable(node) || tx.data.problem(name, *node).is_some();
     let others = || record.claims.iter().filter(|claim| Some(claim.node) != kept);
     let mut nodes: BTreeSet<NodeId> = others().map(|it| it.node).filter(is_unusable).collect();
     if !nodes.is_empty() || kept.is_some_and(|node| record.is_claimed_on(node)) {
@@ -222,8 +226,7 @@ fn replaceable_nodes(
 }
 
 fn is_in_use(tx: &Transaction<'_>, name: &str, claim: &Claim) -> bool {
-    let is_waiting = |task: &Task| task.status.awaits_data();
-    tasks_using(tx, name, claim).any(|task| task.should_run() && !is_waiting(task))
+    tx.data.tasks_using(name, claim).any(|task| task.should_run() && !task.status.awaits_data())
 }
 
 fn in_use_error(name: &str, Claim { service, node_name, .. }: &Claim) -> String {
@@ -241,13 +244,12 @@ fn finish(
     mut record: VolumeRecord,
     given_up: &BTreeSet<NodeId>,
 ) {
-    // A bind source has no copies that could attract a task.
-    record.released.retain(|node| tx.store.node(*node).is_some() && !is_bind(name));
-    record.generation = highest_generation(tx, name);
+    record.reinstate(|node| tx.store.node(node).is_none());
     // `check_not_moving` admits a committed move only if both of its nodes have lost its copy.
     let must_end = |it: &&VolumeMove| given_up.contains(&it.to) || it.phase == Phase::Committed;
-    let aborted = tx.move_of(name).filter(must_end).cloned();
-    tx.set_volume(name, record);
+    let aborted = tx.data.move_of(name).filter(must_end).cloned();
+    *tx.data.edit(name) = record;
+    tx.data.outrank_copies(name);
     identity::update_record(tx, name);
     if let Some(current) = aborted {
         moves::abort_released(tx, current);

@@ -3,49 +3,33 @@
 
 use std::sync::Arc;
 
-use super::{claiming_service, has_started, is_remote, local_data, tasks_using};
+use super::local_data;
 use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::logic::data::VolumeRecord;
-use crate::logic::data::{NamedMount, copy_problem, named_mounts, newer_copy};
-use crate::logic::orchestrator::moves;
+use crate::logic::data::{NamedMount, has_started, named_mounts, writes_data_to};
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::model::node::Node;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{RESOURCE_KIND, is_bind};
+use crate::model::volume::{Claim, RESOURCE_KIND, is_bind};
+use crate::model::volume_copy::{BIND_LEVEL, LEVEL};
+use crate::model::volume_move::Phase;
 
-/// Why no task may use the claimed copy on a node.
-pub(in crate::logic::orchestrator) fn problem(
-    tx: &Transaction<'_>,
-    name: &str,
-    node: NodeId,
-) -> Option<String> {
-    let nodes = tx.store.nodes().map(AsRef::as_ref);
-    // The target of a move may not have reported its copy yet. It checks the copy itself.
-    if tx.move_of(name).is_some_and(|it| it.to == node) {
-        return newer_copy(name, &tx.volume(name), tx.store.node(node)?, nodes);
-    }
-    copy_problem(name, &tx.volume(name), tx.store.node(node)?, nodes)
-}
-
-/// Stops the service's tasks that have a [`problem`], also if the service is held.
+/// Stops the service's tasks whose copy is not safe to use, also if the service is held.
 pub(crate) fn stop_unsafe_tasks(tx: &mut Transaction<'_>, service: &Service) {
     let tasks = tx.tasks_of(service.id);
     stop_unsafe(tx, &tasks);
 }
 
-/// Stops those of these tasks that have a [`problem`], or that write to a copy which the user has
+/// Stops those of these tasks whose copy is not safe to use, or that write to a copy which the user has
 /// replaced with another node's. Returns whether there were any.
 pub(super) fn stop_unsafe(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
     let is_unsafe = |task: &Task| {
         let node = task.node.filter(|_| task.is_active() && task.is_assigned());
         node.is_some_and(|node| {
             local_data(tx, task).iter().any(|data| {
-                let record = tx.volume(&data.name);
-                let is_replaced = record.released.contains(&node)
-                    && !record.claims.is_empty()
-                    && !record.is_claimed_on(node);
-                (is_replaced && data.makes_claim) || problem(tx, &data.name, node).is_some()
+                let record = tx.data.record(&data.name);
+                let is_replaced = record.is_released(node) && !record.claims.is_empty();
+                (is_replaced && data.makes_claim) || tx.data.problem(&data.name, node).is_some()
             })
         })
     };
@@ -54,12 +38,13 @@ pub(super) fn stop_unsafe(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
     !stopped.is_empty()
 }
 
-/// Requires a bind source to exist once one of these tasks has used it.
+/// Requires a bind source to exist once one of these tasks has used it, and records whether
+/// services write to it.
 pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: &str) {
     if !is_bind(name) {
         return;
     }
-    let mut record = tx.volume(name);
+    let mut record = tx.data.record(name);
     let recorded_at = tx.store.resource_named(RESOURCE_KIND, name).map_or(0, |it| it.meta.version);
     for task in ids.iter().filter_map(|id| tx.task(*id)) {
         // A short task is first reported when it has exited. One from before a release does not count.
@@ -69,90 +54,72 @@ pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: 
         let is_used = (has_exited || (task.is_active() && has_started(task)))
             && local_data(tx, task).iter().any(|data| data.name == name);
         if let Some(node) = task.node.filter(|node| is_used && record.is_claimed_on(*node)) {
-            record.copies.entry(node).or_default();
+            record.require_path(node);
         }
     }
-    tx.set_volume(name, record);
+    let writes = |claim: &Claim| {
+        let service = tx.data.service(&claim.service);
+        service.map_or(record.is_written, |it| writes_data_to(&it.spec.task, name))
+    };
+    let is_written = tx.data.has_level(BIND_LEVEL, &[]) && record.claims.iter().any(writes);
+    record.set_written(is_written);
+    *tx.data.edit(name) = record;
 }
 
 /// Updates all records after these nodes have reported their volumes. Returns the services that
 /// have claimed a volume of which one of the nodes has another copy.
 pub(crate) fn update_records(tx: &mut Transaction<'_>, described: &[NodeId]) -> Vec<ServiceId> {
     let (store, mut affected) = (tx.store, Vec::new());
-    for (name, mut record) in store.volumes() {
-        let was_claimed = !record.claims.is_empty();
+    for (name, old) in store.volumes() {
         for node in described.iter().filter_map(|id| store.node(*id)) {
-            drop_obsolete_claims(tx, &name, &mut record, node);
-            if node.volume(&name).is_some() && !record.is_claimed_on(node.id) {
-                let services = record.claims.iter().filter_map(|it| claiming_service(tx, it));
+            drop_obsolete_claims(tx, &name, node);
+            if node.volume(&name).is_some() && !old.is_claimed_on(node.id) {
+                let services = old.claims.iter().filter_map(|it| tx.data.service(&it.service));
                 affected.extend(services.map(|service| service.id));
             }
         }
-        // An old disk image may bring a copy back, and must not outrank a new volume of that name.
-        // A first generation cannot, so the record of a removed volume that never moved can go.
-        if was_claimed && record.generation == 1 && is_gone(tx, &name, &record) {
-            (record.generation, record.lost_generation) = (0, 0);
-        }
-        tx.set_volume(&name, record);
+        forget_if_gone(tx, &name, !old.claims.is_empty() || is_bind(&name));
         update_record(tx, &name);
     }
     affected
 }
 
-/// Follows what the claimed nodes report: a first copy, a raised generation, or a removal.
+/// Follows what the claimed nodes report.
 pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
-    if !tx.identifies_copies() {
+    if !tx.data.has_level(LEVEL, &[]) {
         return;
     }
-    let mut record = tx.volume(name);
+    let (mut record, moving) = (tx.data.record(name), tx.data.move_of(name));
     // A remote volume looks local, and is claimed, while its options are lost. Placement ignores
     // such a claim afterwards, so it must not stop tasks either.
-    record.claims.retain(|claim| !is_remote(tx, claim.node, name) || tx.move_of(name).is_some());
-    let claims = record.claims.clone();
+    record.drop_claims(|claim| tx.data.is_remote(claim.node, name) && moving.is_none());
+    let old = record.clone();
     // An aborted move returns the claims to the source's copy.
-    let source = tx.move_of(name).map(|it| it.from);
-    record.copies.retain(|id, _| source == Some(*id) || claims.iter().any(|it| it.node == *id));
-    for claim in claims.iter().filter(|claim| claim.provisional.is_none() && !is_bind(name)) {
-        let Some(node) = tx.store.node(claim.node) else { continue };
-        let is_arriving = tx.move_of(name).is_some_and(|it| it.to == node.id)
-            && moves::published_on(tx, name).is_none();
-        let volume = node.volume(name).filter(|it| it.stamp.id != 0 && !is_arriving);
-        let (found, removed) = (volume.map(|it| it.stamp), &node.description.removed_copies);
-        if record.copies.get(&node.id).is_some_and(|it| it.was_removed(found, removed)) {
-            record.copies.remove(&node.id);
-        }
-        let Some(volume) = volume else { continue };
-        if record.image_path.is_empty() {
-            record.image_path.clone_from(&volume.image_path);
-        }
-        match record.copies.get_mut(&node.id) {
-            None => record.issue_generation(node.id, volume.stamp),
-            Some(claimed) if claimed.check(found, removed).is_ok() => {
-                if volume.stamp.generation > claimed.generation {
-                    record.lost_generation = record.lost_generation.max(volume.stamp.generation);
-                }
-                claimed.stamp = volume.stamp;
-                claimed.generation = claimed.generation.max(volume.stamp.generation);
-                record.generation = record.generation.max(claimed.generation);
-            }
-            Some(_) => {}
-        }
+    record.forget_copies(|id| !old.is_claimed_on(id) && moving.is_none_or(|it| it.from != id));
+    let confirmed = old.claims.iter().filter(|claim| claim.provisional.is_none());
+    for node in confirmed.filter_map(|claim| tx.store.node(claim.node)) {
+        let is_arriving = moving.is_some_and(|it| it.to == node.id && it.phase != Phase::Published);
+        // A node may keep the stamp of a path that is gone, and that a new claim lets it create.
+        let is_unused = is_bind(name) && !record.copies.contains_key(&node.id);
+        let copy = node.volume(name).filter(|it| it.stamp.id != 0 && !is_arriving && !is_unused);
+        record.follow_report(node, copy);
     }
-    if is_gone(tx, name, &record) {
-        record.image_path.clear();
-    }
-    tx.set_volume(name, record);
+    *tx.data.edit(name) = record;
+    forget_if_gone(tx, name, false);
 }
 
-/// Whether the volume has neither a claim nor a copy.
-fn is_gone(tx: &Transaction<'_>, name: &str, record: &VolumeRecord) -> bool {
-    record.claims.is_empty() && tx.store.nodes().all(|node| node.volume(name).is_none())
+fn forget_if_gone(tx: &mut Transaction<'_>, name: &str, was_removed: bool) {
+    let record = tx.data.edit(name);
+    if record.claims.is_empty() && tx.store.nodes().all(|node| node.volume(name).is_none()) {
+        record.forget_data(was_removed);
+    }
 }
 
 /// Drops the claims on a volume that the user has removed and that no service depends on.
-fn drop_obsolete_claims(tx: &Transaction<'_>, name: &str, record: &mut VolumeRecord, node: &Node) {
+fn drop_obsolete_claims(tx: &mut Transaction<'_>, name: &str, node: &Node) {
+    let mut record = tx.data.record(name);
     // The target of a move holds claims before it has the volume.
-    if tx.move_of(name).is_some_and(|it| it.to == node.id) {
+    if tx.data.move_of(name).is_some_and(|it| it.to == node.id) {
         return;
     }
     let may_mount = |service: &Service| {
@@ -163,9 +130,10 @@ fn drop_obsolete_claims(tx: &Transaction<'_>, name: &str, record: &mut VolumeRec
     // The release of a claimed copy marks it as missing, until the node reports it again.
     let is_obsolete = match record.is_claimed_on(node.id) {
         true => node.volume(name).is_some(),
+        false if is_bind(name) => record.claims.is_empty() && node.volume(name).is_none(),
         false => node.lacks_volume(name),
     };
-    record.released.retain(|id| *id != node.id || !is_obsolete);
+    record.reinstate(|id| id == node.id && is_obsolete);
     let removed = &node.description.removed_copies;
     let is_removed = node.lacks_volume(name)
         && record.copies.get(&node.id).is_none_or(|it| it.was_removed(None, removed));
@@ -180,15 +148,13 @@ fn drop_obsolete_claims(tx: &Transaction<'_>, name: &str, record: &mut VolumeRec
             && named_mounts(&spec.task)
                 .any(|mount| mount.is_writable() && mount.pins(spec.mode) && has_name(&mount))
     };
-    if !is_removed
-        || !record.is_claimed_on(node.id)
-        || tx.store.services().any(|service| is_follower(service))
+    if is_removed && record.is_claimed_on(node.id) && !tx.store.services().any(|it| is_follower(it))
     {
-        return;
+        record.drop_claims(|claim| {
+            claim.node == node.id
+                && !tx.data.service(&claim.service).is_some_and(may_mount)
+                && tx.data.tasks_using(name, claim).next().is_none()
+        });
     }
-    record.claims.retain(|claim| {
-        claim.node != node.id
-            || claiming_service(tx, claim).is_some_and(may_mount)
-            || tasks_using(tx, name, claim).next().is_some()
-    });
+    *tx.data.edit(name) = record;
 }

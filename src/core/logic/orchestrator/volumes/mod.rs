@@ -1,4 +1,4 @@
-//! Claims: which node holds the data of a volume or bind source, and which tasks must run there.
+//! Keeps the claims in step with the tasks. [`crate::logic::data`] has the rules.
 //!
 //! A task claims its local data for its service, in the log entry that assigns the task. From then
 //! on the service's tasks with that data run only on that node. Claims are keyed by service name and
@@ -12,37 +12,26 @@
 //! before an upgrade is finalized. Nodes also report their named volumes, which locates volumes
 //! that have no claim.
 //!
-//! This file keeps the claims in step with the tasks. [`identity`] ties them to one copy, [`locate`]
-//! finds a task's node, [`image_volumes`] adds the paths that images declare, [`removed`] groups the
-//! claims of removed services, and [`commands`] changes claims at the user's request.
+//! [`identity`] ties claims to one copy, [`image_volumes`] adds the paths that images declare, and
+//! [`commands`] changes claims at the user's request.
 
 mod commands;
 mod identity;
 mod image_volumes;
-mod locate;
-mod removed;
-
-use crate::base::collections::BTreeSet;
 
 pub(crate) use self::commands::{execute, release};
-pub(super) use self::identity::problem;
 pub(crate) use self::identity::{stop_unsafe_tasks, update_records};
-pub(super) use self::image_volumes::{
-    has_image_volumes, keeps_image_volumes, prepare_task, slot_of_image_volumes,
-};
-pub(super) use self::locate::{group_members, group_nodes, locate};
-pub(super) use self::removed::claimed_beside;
+pub(super) use self::image_volumes::has_image_volumes;
+use super::nodes;
 use super::transaction::{SlotKey, Transaction};
-use super::{moves, nodes};
+use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
-use crate::logic::data::VolumeRecord;
-use crate::logic::data::{LocalData, NamedMount, named_mounts};
-use crate::model::name::Name;
-use crate::model::node::{Availability, NodeState};
-use crate::model::service::Service;
+use crate::logic::data::locate::{locate, own_claim};
+use crate::logic::data::{LocalData, NamedMount, follows_group, has_started, named_mounts};
+use crate::model::node::NodeState;
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{CLAIMS_MAX, Claim, is_bind};
+use crate::model::volume::{CLAIMS_MAX, Claim};
 
 /// Brings the service's claims up to date, and replaces tasks that are not on their data's node.
 pub(super) fn reconcile_claims(tx: &mut Transaction<'_>) {
@@ -55,10 +44,10 @@ pub(super) fn reconcile_claims(tx: &mut Transaction<'_>) {
         for name in &names {
             resolve_provisional_claim(tx, name);
             sync_claim_with_tasks(tx, *key, ids, name);
-            identity::update_record(tx, name);
             identity::require_used_bind(tx, ids, name);
+            identity::update_record(tx, name);
         }
-        let stopped = identity::stop_unsafe(tx, ids) | locate::stop_separated(tx, ids);
+        let stopped = identity::stop_unsafe(tx, ids) | stop_separated(tx, ids);
         if stopped && !ids.iter().any(|id| tx.task(*id).is_some_and(Task::is_active)) {
             // The task has not failed, so the restart policy does not apply.
             tx.create(*key, TaskState::Ready, Span::ZERO);
@@ -69,7 +58,7 @@ pub(super) fn reconcile_claims(tx: &mut Transaction<'_>) {
 /// Claims the local data of a task that was just assigned.
 pub(super) fn claim_for(tx: &mut Transaction<'_>, task: &Task) {
     for name in claimable_data(tx, task) {
-        if service_claim(tx, &name, task).is_none() {
+        if own_claim(&tx.data, &name, task).is_none() {
             put_claim(tx, &name, task);
         }
     }
@@ -91,7 +80,7 @@ pub(super) fn has_original_data(tx: &Transaction<'_>, task: &Task) -> bool {
 pub(super) fn node_after_move(tx: &Transaction<'_>, task: &Task, node: NodeId) -> NodeId {
     let written = named_mounts(&task.spec).filter(NamedMount::is_writable);
     let mut moved = written.map(|it| it.name_for(task)).filter_map(|name| {
-        service_claim(tx, &name, task).filter(|_| tx.volume(&name).released.contains(&node))
+        own_claim(&tx.data, &name, task).filter(|_| tx.data.record(&name).released.contains(&node))
     });
     let is_unused = |claim: &Claim| {
         let mut tasks = tx.store.tasks_of_node(claim.node);
@@ -100,12 +89,8 @@ pub(super) fn node_after_move(tx: &Transaction<'_>, task: &Task, node: NodeId) -
     moved.find(is_unused).map_or(node, |claim| claim.node)
 }
 
-/// The task's local data. Bind sources count only once every manager knows their claims.
 fn local_data(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
-    let Some(service) = tx.service_of(task) else { return Vec::new() };
-    let mut data = crate::logic::data::local_data(&service.spec, task);
-    data.retain(|it| !is_bind(&it.name) || tx.identifies_copies());
-    data
+    tx.service_of(task).map(|service| tx.data.data_of(&service.spec, task)).unwrap_or_default()
 }
 
 /// The names of the local data that the task claims.
@@ -113,63 +98,45 @@ fn claimable_data(tx: &Transaction<'_>, task: &Task) -> Vec<String> {
     local_data(tx, task).into_iter().filter(|it| it.makes_claim).map(|it| it.name).collect()
 }
 
-/// Whether the task may have used its data. After a reboot, even a `Running` one may wait for it.
-fn has_started(task: &Task) -> bool {
-    task.status.state >= TaskState::Starting && !task.status.awaits_data()
-}
-
-fn service_claim(tx: &Transaction<'_>, name: &str, task: &Task) -> Option<Claim> {
-    let mut claims = tx.volume(name).claims.into_iter();
-    claims.find(|it| it.service == task.service_name.as_str() && !is_remote(tx, it.node, name))
-}
-
 fn is_claimed_on_task_node(tx: &Transaction<'_>, name: &str, task: &Task) -> bool {
-    service_claim(tx, name, task).is_some_and(|it| Some(it.node) == task.node)
+    own_claim(&tx.data, name, task).is_some_and(|it| Some(it.node) == task.node)
 }
 
 /// Sets the service's claim to the task's node.
 fn put_claim(tx: &mut Transaction<'_>, name: &str, task: &Task) {
-    let Some(node) = task.node.filter(|node| !is_remote(tx, *node, name)) else { return };
+    let Some(node) = task.node.filter(|node| !tx.data.is_remote(*node, name)) else { return };
     let provisional = (!has_started(task)).then_some(task.id);
-    let mut record = tx.volume(name);
-    if record.claims.is_empty() {
-        // The task has chosen among the copies that exist now.
-        let others = copies(tx, name).filter(|it| generation_on(tx, *it, name) > 0);
-        record.released.extend(others.collect::<Vec<_>>());
-        record.generation = highest_generation(tx, name);
-    }
-    add_claim(tx, &mut record, task.service_name.as_str(), node, provisional);
-    tx.set_volume(name, record);
+    add_claim(tx, name, task.service_name.as_str(), node, provisional);
 }
 
-/// Replaces a service's claim in `record`. If the record is full, the service follows the others.
+/// Replaces a service's claim. The first claim chooses among the copies that exist now.
 fn add_claim(
-    tx: &Transaction<'_>,
-    record: &mut VolumeRecord,
+    tx: &mut Transaction<'_>,
+    name: &str,
     service: &str,
     node: NodeId,
-    provisional: Option<TaskId>,
+    task: Option<TaskId>,
 ) {
-    let Some(node_name) = tx.store.node(node).map(|node| node.display_name()) else { return };
-    record.claims.retain(|claim| claim.service != service);
-    if record.claims.len() >= CLAIMS_MAX {
-        let unused = record.claims.iter().position(|claim| claiming_service(tx, claim).is_none());
-        let Some(unused) = unused else { return };
-        record.claims.remove(unused);
+    let (data, Some(node)) = (&mut tx.data, tx.store.node(node)) else { return };
+    let record = data.record(name);
+    if record.claims.is_empty() {
+        let mut others = data.copies(name);
+        others.retain(|other| *other != node.id && data.generation_on(*other, name) > 0);
+        others.into_iter().for_each(|other| data.edit(name).release(other));
+        data.outrank_copies(name);
+    } else if record.claims.len() >= CLAIMS_MAX {
+        let unused = record.claims.iter().find(|claim| data.service(&claim.service).is_none());
+        data.edit(name).drop_claims(|claim| Some(claim) == unused);
     }
-    record.released.remove(&node);
-    record.claims.push(Claim { service: service.to_owned(), node, node_name, provisional });
+    data.edit(name).claim(service, node, task);
 }
 
 /// Confirms the service's provisional claim once its task may have written, or drops it if the
 /// task ended without starting. Otherwise a node that cannot run the image would keep the service.
 fn resolve_provisional_claim(tx: &mut Transaction<'_>, name: &str) {
-    let mut record = tx.volume(name);
-    let service = tx.service().spec.name.as_str();
-    let Some(index) = record.claims.iter().position(|claim| claim.service == service) else {
-        return;
-    };
-    let Claim { provisional: Some(task), node, .. } = record.claims[index] else { return };
+    let record = tx.data.record(name);
+    let Some(claim) = record.claim_of(tx.service().spec.name.as_str()) else { return };
+    let Claim { provisional: Some(task), node, .. } = *claim else { return };
     let unused = match tx.task(task) {
         Some(task) if !has_started(task) && !task.status.state.is_terminal() => return,
         Some(task) if task.status.state == TaskState::Rejected && !nodes::was_unfit(task) => true,
@@ -180,12 +147,8 @@ fn resolve_provisional_claim(tx: &mut Transaction<'_>, name: &str) {
             connected && tx.store.node(node).is_some_and(|node| node.lacks_volume(name))
         }
     };
-    if unused {
-        record.claims.remove(index);
-    } else {
-        record.claims[index].provisional = None;
-    }
-    tx.set_volume(name, record);
+    tx.data.edit(name).drop_claims(|other| unused && other == claim);
+    tx.data.edit(name).confirm(|other| other == claim);
 }
 
 /// Derives a missing claim from the slot's task, and replaces tasks on other nodes. Both occur when
@@ -197,7 +160,7 @@ fn sync_claim_with_tasks(tx: &mut Transaction<'_>, key: SlotKey, ids: &[TaskId],
     };
     let writers: Vec<Task> =
         ids.iter().filter_map(|id| tx.task(*id)).filter(writes).cloned().collect();
-    let released = tx.volume(name).released;
+    let released = tx.data.record(name).released.clone();
     let is_released =
         |node: NodeId| tx.node_state(node) != NodeState::Ready && released.contains(&node);
     let reachable =
@@ -208,11 +171,11 @@ fn sync_claim_with_tasks(tx: &mut Transaction<'_>, key: SlotKey, ids: &[TaskId],
     let is_current =
         |claim: &Claim| !may_be_stale || writers.iter().any(|task| task.node == Some(claim.node));
     if let Some(first) = first
-        && !service_claim(tx, name, first).is_some_and(|claim| is_current(&claim))
+        && !own_claim(&tx.data, name, first).is_some_and(|claim| is_current(&claim))
     {
         put_claim(tx, name, first);
     }
-    let Some(claim) = writers.first().and_then(|task| service_claim(tx, name, task)) else {
+    let Some(claim) = writers.first().and_then(|task| own_claim(&tx.data, name, task)) else {
         return;
     };
     // A released node must not find its task still desired when it returns.
@@ -226,67 +189,28 @@ fn sync_claim_with_tasks(tx: &mut Transaction<'_>, key: SlotKey, ids: &[TaskId],
     }
 }
 
-/// The nodes that report a copy of the volume which the user has not given up.
-pub(super) fn copies<'a>(tx: &'a Transaction<'_>, name: &'a str) -> impl Iterator<Item = NodeId> {
-    let released = tx.volume(name).released;
-    let nodes = tx.store.nodes().map(|node| node.id);
-    let published = moves::published_on(tx, name);
-    let has_copy =
-        move |id: NodeId| published == Some(id) || tx.reported_volume(id, name).is_some();
-    nodes.filter(move |id| has_copy(*id) && !released.contains(id))
-}
-
-/// The node's name, also after the node was removed if it has a claim on the volume.
-fn node_name(tx: &Transaction<'_>, id: NodeId, volume: &str) -> String {
-    let recorded = || {
-        let mut claims = tx.volume(volume).claims.into_iter();
-        claims.find(|claim| claim.node == id).map(|claim| claim.node_name)
+/// Stops the tasks that share only a tmpfs or namespaces with a group that now runs on another
+/// node. Returns whether there were any.
+fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
+    let mode = tx.service().spec.mode;
+    let awaits_owner = |task: &Task| {
+        task.spec.sharing().joined().next().is_some() && task.status.state < TaskState::Starting
     };
-    tx.store.node(id).map(|node| node.display_name()).or_else(recorded).unwrap_or_default()
-}
-
-/// The generation of a node's copy; 0 if it has none, or if no service has used it.
-fn generation_on(tx: &Transaction<'_>, node: NodeId, name: &str) -> u64 {
-    let volume = tx.store.node(node).and_then(|node| node.volume(name));
-    volume.map_or(0, |it| it.stamp.generation)
-}
-
-/// The highest generation that the store has issued or that a node reports.
-fn highest_generation(tx: &Transaction<'_>, name: &str) -> u64 {
-    let reported = tx.store.nodes().map(|node| generation_on(tx, node.id, name));
-    reported.fold(tx.volume(name).generation, u64::max)
-}
-
-/// The unfinished tasks that mount the volume under this claim.
-fn tasks_using<'a>(
-    tx: &'a Transaction<'_>,
-    name: &'a str,
-    claim: &'a Claim,
-) -> impl Iterator<Item = &'a Task> {
-    tx.store.tasks_of_node(claim.node).map(AsRef::as_ref).filter(move |task| {
-        task.service_name.as_str() == claim.service
-            && !task.status.state.is_terminal()
-            && (named_mounts(&task.spec).any(|mount| mount.name_for(task) == name)
-                || task
-                    .spec
-                    .container
-                    .mounts
-                    .iter()
-                    .any(|it| it.host_path().as_deref() == Some(name)))
-    })
-}
-
-fn claiming_service<'a>(tx: &Transaction<'a>, claim: &Claim) -> Option<&'a Service> {
-    tx.store.service_named(&Name::new(&claim.service).ok()?).map(AsRef::as_ref)
-}
-
-/// The node is a member, and is neither down nor drained.
-fn is_available(tx: &Transaction<'_>, id: NodeId) -> bool {
-    tx.node_state(id) != NodeState::Down
-        && tx.store.node(id).is_some_and(|node| node.spec.availability != Availability::Drain)
-}
-
-/// The node reports that the volume's data is not on its disk.
-pub(super) fn is_remote(tx: &Transaction<'_>, id: NodeId, name: &str) -> bool {
-    tx.reported_volume(id, name).is_some_and(|volume| !volume.local)
+    let belongs_elsewhere = |task: &Task| {
+        let is_other = |node: &NodeId| Some(*node) != task.node && tx.data.accepts_tasks(*node);
+        let location = locate(&tx.data, tx.service(), task).ok().flatten();
+        location.is_some_and(|it| !it.is_preference && it.nodes.iter().all(is_other))
+    };
+    let is_separated = |task: &Task| {
+        task.is_active()
+            && task.is_assigned()
+            && !tx.is_lost(task)
+            && !tx.is_outdated(task)
+            && (follows_group(&task.spec, mode) || awaits_owner(task))
+            && !is_on_claimed_node(tx, task)
+            && belongs_elsewhere(task)
+    };
+    let stopped: Vec<_> = ids.iter().filter(|id| tx.task(**id).is_some_and(is_separated)).collect();
+    stopped.iter().for_each(|id| tx.set_desired(**id, TaskState::Shutdown));
+    !stopped.is_empty()
 }

@@ -77,6 +77,7 @@ impl Merge {
             phase: Phase::Copying,
             error: String::new(),
             is_unconfirmed: true,
+            excluded: Vec::new(),
         })
     }
 

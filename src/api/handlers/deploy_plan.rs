@@ -1,0 +1,96 @@
+//! Runs the planner of `logic::data::deploy`, and asks the nodes what it needs to know.
+
+use std::cell::RefCell;
+use std::io;
+use std::time::Duration;
+
+use crate::api::convert;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::Reply;
+use crate::base::id::NodeId;
+use crate::daemon::engine::Engine;
+use crate::logic::data::Catalog;
+use crate::logic::data::deploy::{Planner, Statuses};
+use crate::logic::manager::io::View;
+use crate::model::engine::deploy::{DeployRequest, DeployedService};
+use crate::model::engine::volume::DataStatus;
+use crate::model::network::PREDEFINED;
+use crate::model::node::NodeState;
+use crate::model::service::ServiceSpec;
+
+/// Longer than a node waits for a file system that hangs.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// `POST /skep/deploy-plan`.
+pub(super) fn plan(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let DeployRequest { services, context } = request.json()?;
+    let (view, mut specs) = (engine.view()?, Vec::new());
+    for DeployedService { mut spec, context } in services {
+        // The stack's networks may not exist yet.
+        spec.task_template.networks.retain(|it| PREDEFINED.contains(&it.target.as_str()));
+        let spec = convert::service_request::parse(spec, &view, &mut Vec::new())?;
+        specs.push((spec.into_spec(), context));
+    }
+    let restore = engine.backups().map(|it| it.status()).transpose()?.flatten().unwrap_or_default();
+    let unmerged = restore.missing.iter().filter_map(|node| node.id.parse().ok()).collect();
+    Ok(Reply::json(&with_planner(engine, &view, unmerged, |it| it.deploy(specs, context))))
+}
+
+/// The warnings for an update from `old` to `new`.
+pub(super) fn update_warnings(
+    engine: &dyn Engine,
+    view: &View,
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+) -> Vec<String> {
+    let [before, after] =
+        [old, new].map(|it| (it.mode, &it.task.container.mounts, &it.task.placement.constraints));
+    if before == after {
+        Vec::new()
+    } else {
+        with_planner(engine, view, Vec::new(), |it| it.update(new))
+    }
+}
+
+fn with_planner<T>(
+    engine: &dyn Engine,
+    view: &View,
+    unmerged: Vec<NodeId>,
+    run: impl FnOnce(Planner<'_>) -> T,
+) -> T {
+    let live = view.nodes.iter().filter(|(_, state)| *state != NodeState::Down);
+    let nodes = RefCell::new(Vec::from_iter(live.map(|(node, _)| node.id)));
+    let inspect = |name: &str, with_version| {
+        let (executor, asked) = (smol::LocalExecutor::new(), nodes.take());
+        let ask =
+            |node| (node, executor.spawn(status(engine, view, node, name, [false, with_version])));
+        let mut statuses = Statuses::new();
+        for (node, response) in Vec::from_iter(asked.into_iter().map(ask)) {
+            let response = smol::block_on(executor.run(response));
+            // A lost node costs one timeout, and is not asked again.
+            if !response.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
+                nodes.borrow_mut().push(node);
+            }
+            statuses.extend(response.map(|status| (node, status)));
+        }
+        statuses
+    };
+    let local = view.node.unwrap_or(NodeId::new(0));
+    Catalog::with_view(view, |catalog| run(Planner::new(catalog, local, unmerged, &inspect)))
+}
+
+/// What a node has at a host path or in a volume.
+pub(super) async fn status(
+    engine: &dyn Engine,
+    view: &View,
+    node: NodeId,
+    name: &str,
+    [measure, with_version]: [bool; 2],
+) -> io::Result<DataStatus> {
+    if view.node != Some(node) {
+        return engine.peers().data_status(node, name, measure, with_version, TIMEOUT).await;
+    }
+    let status = engine.volume_data().and_then(|data| data.status(name, measure, with_version));
+    status.map_err(|error| io::Error::other(error.message))
+}

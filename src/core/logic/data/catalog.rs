@@ -1,0 +1,170 @@
+//! The state that the data rules read: a store, the nodes' liveness, and the changed records.
+
+use std::cell::OnceCell;
+
+use super::{LocalData, VolumeRecord, local_data, mounted_names};
+use crate::base::collections::BTreeMap;
+use crate::base::id::NodeId;
+use crate::logic::manager::io::View;
+use crate::logic::scheduler::NodeTable;
+use crate::logic::store::{Store, Stored};
+use crate::model::name::Name;
+use crate::model::node::{Availability, NodeDescription, NodeState};
+use crate::model::service::{Service, ServiceSpec};
+use crate::model::standby::Standby;
+use crate::model::task::Task;
+use crate::model::volume::{Claim, NodeVolume, is_bind};
+use crate::model::volume_copy::LEVEL;
+use crate::model::volume_move::VolumeMove;
+
+#[derive(Debug)]
+pub struct Catalog<'a> {
+    pub(crate) store: &'a Store,
+    /// Without it, all nodes count as ready.
+    nodes: Option<&'a NodeTable>,
+    /// Node descriptions that the store cannot hold in full during the rollback window.
+    pub(crate) deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
+    /// The records that replace those of the store.
+    pub(crate) changed: BTreeMap<String, VolumeRecord>,
+    /// These two are decoded on first use.
+    moves: OnceCell<Vec<VolumeMove>>,
+    standbys: OnceCell<Vec<Standby>>,
+}
+
+impl<'a> Catalog<'a> {
+    pub(crate) fn new(store: &'a Store, nodes: Option<&'a NodeTable>) -> Self {
+        let (moves, standbys) = (OnceCell::new(), OnceCell::new());
+        Self { store, nodes, deferred: None, changed: BTreeMap::new(), moves, standbys }
+    }
+
+    /// Applies the rules to a view, outside the manager.
+    pub fn with_view<T>(view: &View, query: impl FnOnce(&Catalog<'_>) -> T) -> T {
+        let nodes = view.nodes.iter().map(|(node, _)| node).cloned().map(Stored::Node);
+        let store = Store::of_objects(
+            &mut nodes
+                .chain(view.cluster.clone().map(Stored::Cluster))
+                .chain(view.services.iter().cloned().map(Stored::Service))
+                .chain(view.tasks.iter().cloned().map(Stored::Task)),
+        );
+        let states = view.nodes.iter().map(|(node, state)| (node.id, *state)).collect();
+        query(&Catalog {
+            changed: view.volumes.clone(),
+            moves: view.volume_moves.clone().into(),
+            standbys: view.standbys.clone().into(),
+            ..Catalog::new(&store, Some(&NodeTable::new(&store, &states)))
+        })
+    }
+
+    /// The record of a volume or bind source. It is empty if no service has claimed that.
+    pub(crate) fn record(&self, name: &str) -> VolumeRecord {
+        self.changed.get(name).cloned().unwrap_or_else(|| self.store.volume(name))
+    }
+
+    /// The records whose names start with `prefix`, sorted by name.
+    pub(crate) fn records(&self, prefix: &str) -> BTreeMap<String, VolumeRecord> {
+        let stored = self.store.resources().map(|resource| &resource.name);
+        let names = stored.chain(self.changed.keys()).filter(|name| name.starts_with(prefix));
+        let records = names.map(|name| (name.clone(), self.record(name)));
+        records.filter(|(_, record)| *record != VolumeRecord::default()).collect()
+    }
+
+    pub(crate) fn edit(&mut self, name: &str) -> &mut VolumeRecord {
+        self.changed.entry(name.to_owned()).or_insert_with(|| self.store.volume(name))
+    }
+
+    /// The store's volume moves, oldest first.
+    pub(crate) fn moves(&self) -> &[VolumeMove] {
+        self.moves.get_or_init(|| self.store.volume_moves())
+    }
+
+    /// The move that locks a volume or bind source.
+    pub(crate) fn move_of(&self, name: &str) -> Option<&VolumeMove> {
+        self.moves().iter().find(|it| it.locks(name))
+    }
+
+    pub(crate) fn standbys(&self) -> &[Standby] {
+        self.standbys.get_or_init(|| self.store.standbys())
+    }
+
+    /// Whether the cluster and these nodes have reached a feature level.
+    pub(crate) fn has_level(&self, level: u32, nodes: &[NodeId]) -> bool {
+        let mut nodes = nodes.iter().filter_map(|id| self.store.node(*id));
+        self.store.cluster().is_some_and(|cluster| cluster.feature_level >= level)
+            && nodes.all(|node| node.feature_level() >= level)
+    }
+
+    /// The volumes and bind sources that a node reports.
+    pub(crate) fn reports(&self, node: NodeId) -> impl Iterator<Item = &'a NodeVolume> + use<'a> {
+        let deferred = self.deferred.and_then(|all| all.get(&node));
+        let description = deferred.or(self.store.node(node).map(|node| &node.description));
+        description.into_iter().flat_map(NodeDescription::copies)
+    }
+
+    pub(crate) fn reported(&self, node: NodeId, name: &str) -> Option<&'a NodeVolume> {
+        self.reports(node).find(|copy| copy.name == name)
+    }
+
+    /// The node reports that the volume's data is not on its disk.
+    pub(crate) fn is_remote(&self, node: NodeId, name: &str) -> bool {
+        self.reported(node, name).is_some_and(|volume| !volume.local)
+    }
+
+    pub(crate) fn node_state(&self, node: NodeId) -> NodeState {
+        self.nodes.map_or(NodeState::Ready, |nodes| nodes.state(node))
+    }
+
+    /// Whether a node is down, even if the leader still waits for it.
+    pub(crate) fn is_down(&self, node: NodeId) -> bool {
+        self.node_state(node) == NodeState::Down || self.nodes.is_some_and(|it| it.is_awaited(node))
+    }
+
+    /// Whether a node is down or was removed.
+    pub(crate) fn is_gone(&self, node: NodeId) -> bool {
+        self.is_down(node) || self.store.node(node).is_none()
+    }
+
+    /// The node is a member, and is neither down nor drained.
+    pub(crate) fn is_available(&self, id: NodeId) -> bool {
+        self.node_state(id) != NodeState::Down
+            && self.store.node(id).is_some_and(|it| it.spec.availability != Availability::Drain)
+    }
+
+    pub(crate) fn accepts_tasks(&self, id: NodeId) -> bool {
+        self.node_state(id) == NodeState::Ready
+            && self.store.node(id).is_some_and(|it| it.spec.availability == Availability::Active)
+    }
+
+    /// The node's name, also after the node was removed if it has a claim.
+    pub(crate) fn node_name(&self, id: NodeId) -> String {
+        let recorded = || {
+            let records = self.records("");
+            let claim = records.values().flat_map(|it| &it.claims).find(|it| it.node == id);
+            claim.map_or_else(|| format!("node {id}"), |it| it.node_name.clone())
+        };
+        self.store.node(id).map_or_else(recorded, |node| node.display_name())
+    }
+
+    pub(crate) fn node_names(&self, ids: &[NodeId]) -> String {
+        Vec::from_iter(ids.iter().map(|id| self.node_name(*id))).join(", ")
+    }
+
+    pub(crate) fn service(&self, name: &str) -> Option<&'a Service> {
+        self.store.service_named(&Name::new(name).ok()?).map(AsRef::as_ref)
+    }
+
+    /// A task's local data. Bind sources count only once every manager knows their claims.
+    pub(crate) fn data_of(&self, spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
+        let mut data = local_data(spec, task);
+        data.retain(|it| !is_bind(&it.name) || self.has_level(LEVEL, &[]));
+        data
+    }
+
+    /// The unfinished tasks that mount the data under this claim.
+    pub(crate) fn tasks_using(&self, name: &str, claim: &Claim) -> impl Iterator<Item = &'a Task> {
+        self.store.tasks_of_node(claim.node).map(AsRef::as_ref).filter(move |task: &&Task| {
+            task.service_name.as_str() == claim.service
+                && !task.status.state.is_terminal()
+                && mounted_names(task).any(|mounted| mounted == name)
+        })
+    }
+}

@@ -1,0 +1,246 @@
+//! The copies of a volume or bind source: which exist, whether the claimed one is safe to use, and
+//! how the claims pass from one to another.
+
+use super::{Catalog, VolumeRecord};
+use crate::base::collections::BTreeMap;
+use crate::base::id::NodeId;
+use crate::model::local_data::{contains, overlaps};
+use crate::model::node::Node;
+use crate::model::standby;
+use crate::model::volume::{argument, describe, is_bind};
+use crate::model::volume_copy::{BIND_LEVEL, ClaimedCopy, Claims, LEVEL, Mismatch, Stamp};
+use crate::model::volume_move::Phase;
+
+impl Catalog<'_> {
+    /// The nodes with a copy that the user has not given up. A host path is a copy only once a
+    /// service has used it.
+    pub(crate) fn copies(&self, name: &str) -> Vec<NodeId> {
+        let record = self.record(name);
+        // The target of a move may not have reported its copy yet.
+        let published = self.move_of(name).filter(|it| it.phase == Phase::Published);
+        let has_copy = |id: &NodeId| {
+            published.is_some_and(|it| it.to == *id)
+                || self
+                    .reported(*id, name)
+                    .is_some_and(|it| !is_bind(name) || it.stamp.generation > 0)
+        };
+        let nodes = self.store.nodes().map(|node| node.id).filter(has_copy);
+        nodes.filter(|id| !record.released.contains(id)).collect()
+    }
+
+    /// The generation of a node's copy; 0 if it has none, or if no service has used it.
+    pub(crate) fn generation_on(&self, node: NodeId, name: &str) -> u64 {
+        self.store.node(node).and_then(|node| node.volume(name)).map_or(0, |it| it.stamp.generation)
+    }
+
+    /// Makes the next generation higher than those of all copies.
+    pub(crate) fn outrank_copies(&mut self, name: &str) {
+        let highest = self.store.nodes().map(|node| self.generation_on(node.id, name)).max();
+        self.edit(name).observe_generation(highest.unwrap_or(0));
+    }
+
+    /// Why no task may use the claimed copy on a node, with the remedy.
+    pub(crate) fn problem(&self, name: &str, id: NodeId) -> Option<String> {
+        let (node, nodes) = (self.store.node(id)?, self.store.nodes().map(AsRef::as_ref));
+        // The target of a move may not have reported its copy yet. It checks the copy itself.
+        match self.move_of(name).filter(|it| it.to == id) {
+            Some(_) => newer_copy(name, &self.record(name), node, nodes),
+            None => copy_problem(name, &self.record(name), node, nodes),
+        }
+    }
+
+    /// How the user brings data from one node to another, or to any.
+    #[must_use]
+    pub fn relocation(&self, name: &str, from: NodeId, to: Option<NodeId>) -> String {
+        let (is_lost, data) = (self.is_gone(from), argument(name));
+        let mut standbys = self.standbys().iter().filter(|it| it.can_replace(name));
+        let standby = standbys
+            .find(|it| !self.is_gone(it.node) && (is_lost || to.is_none_or(|to| to == it.node)));
+        // A machine that leaves and joins again is a new node, and may still have the data.
+        let mut others = self.store.nodes().map(|it| it.id).filter(|it| *it != from);
+        let rejoined = others.find(|id| is_lost && self.node_name(*id) == self.node_name(from));
+        let to = standby.map(|it| it.node).or(to).or(rejoined);
+        let host = to.map_or_else(|| "NODE".to_owned(), |id| self.node_name(id));
+        let release = format!("run 'skep volume release --to {host} {data}'");
+        if standby.is_some() {
+            format!("run 'skep volume promote {data} {host}' to use its standby")
+        } else if is_bind(name) && !self.record(name).is_claimed_on(from) {
+            format!("remove any service that uses it, and copy the files to {host}")
+        } else if is_lost {
+            format!("import a backup on {host} unless the data is there, and {release}")
+        } else if is_bind(name) && !self.has_level(BIND_LEVEL, &[from, to.unwrap_or(from)]) {
+            format!("scale its services to zero, copy the files to {host}, and {release}")
+        } else {
+            format!("run 'skep volume move {data} {host}'")
+        }
+    }
+
+    /// Gives the claims on `from` to `to`, also those on paths inside `roots`. With the ID of a move
+    /// or a promotion, they require the copies that it publishes. Without, they return to the old ones.
+    pub(crate) fn switch(&mut self, roots: &[String], from: NodeId, to: NodeId, id: Option<u64>) {
+        let mut inner = self.records("/");
+        inner.retain(|path, record| {
+            record.is_claimed_on(from)
+                && roots.iter().any(|root| root != path && contains(root, path))
+        });
+        let (store, host) = (self.store, self.node_name(to));
+        for name in roots.iter().chain(inner.keys()) {
+            let level = if is_bind(name) { BIND_LEVEL } else { LEVEL };
+            let has_stamp = roots.contains(name) && self.has_level(level, &[to]);
+            let generation = self.generation_on(from, name);
+            let record = self.edit(name);
+            record.transfer(from, to, &host);
+            record.supersede(from);
+            record.reinstate(|node| store.node(node).is_none());
+            if let Some(id) = id.filter(|_| has_stamp) {
+                record.observe_generation(generation);
+                record.issue_generation(to, Stamp::of_move(id, name));
+            } else if is_bind(name) && record.copies.contains_key(&from) {
+                record.forget_copies(|node| node == to && id.is_some());
+                record.require_path(to);
+            }
+        }
+    }
+
+    /// What each node has to know: the copies that are claimed there, and those to set aside.
+    pub(crate) fn claims_by_node(&self) -> BTreeMap<NodeId, Claims> {
+        let (mut all, records) = (BTreeMap::<NodeId, Claims>::new(), self.records(""));
+        for (name, record) in &records {
+            let has_standby = self.standbys().iter().any(|it| it.covers(name));
+            for (node, copy) in record.copies.iter().filter(|it| record.is_claimed_on(*it.0)) {
+                let has_standby = has_standby && self.has_level(standby::LEVEL, &[*node]);
+                let mut copy = ClaimedCopy { has_standby, ..*copy };
+                // The target of a move gets its generation only once tasks may use its copy. An
+                // abort gives that generation to the source, and two copies with it would look like
+                // a lost switch.
+                if self
+                    .move_of(name)
+                    .is_some_and(|it| it.phase == Phase::Committed && it.to == *node)
+                {
+                    copy.generation = copy.stamp.generation;
+                }
+                all.entry(*node).or_default().insert(name.clone(), copy);
+            }
+            for node in &record.superseded {
+                let mut related = records.iter().filter(|(path, _)| overlaps(path, name));
+                if !related.any(|(_, other)| other.is_claimed_on(*node))
+                    && let Some(copy) = self.superseded_copy(name, record, *node)
+                {
+                    all.entry(*node).or_default().insert(name.clone(), copy);
+                }
+            }
+        }
+        all
+    }
+
+    /// A node's old copy of a bind source, once the claimed node has stored a newer generation and no
+    /// move can fall back to it. A copy without a generation is a new import.
+    fn superseded_copy(
+        &self,
+        name: &str,
+        record: &VolumeRecord,
+        id: NodeId,
+    ) -> Option<ClaimedCopy> {
+        let stamp = self.reported(id, name).filter(|_| self.move_of(name).is_none())?.stamp;
+        let holder = record.claims.first()?.node;
+        let live = self.reported(holder, name).filter(|_| self.problem(name, holder).is_none())?;
+        let copy = ClaimedCopy { stamp, superseded_by: Some(live.inode), ..<_>::default() };
+        (1..live.stamp.generation).contains(&stamp.generation).then_some(copy)
+    }
+}
+
+/// Why no task may use the claimed copy on `node`, with the remedy. `nodes` are all nodes.
+pub(crate) fn copy_problem<'a>(
+    name: &str,
+    record: &VolumeRecord,
+    node: &Node,
+    nodes: impl Iterator<Item = &'a Node>,
+) -> Option<String> {
+    let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
+    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let found = node.volume(name).map(|volume| volume.stamp);
+    let mismatch = match claimed {
+        _ if record.is_missing(claim) && found.is_none() => Some(Mismatch::Missing),
+        Some(claimed) if found.is_some() || node.lacks_volume(name) => {
+            claimed.check(found, &node.description.removed_copies).err()
+        }
+        Some(_) | None => None,
+    };
+    newer_copy(name, record, node, nodes)
+        .or_else(|| Some(mismatch?.explain(name, &node.display_name())))
+}
+
+/// The part of [`copy_problem`] that concerns the copies of other nodes.
+#[must_use]
+fn newer_copy<'a>(
+    name: &str,
+    record: &VolumeRecord,
+    node: &Node,
+    mut nodes: impl Iterator<Item = &'a Node>,
+) -> Option<String> {
+    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let found = node.volume(name).map(|volume| volume.stamp);
+    // Only a leader issues generations, so such a copy was in use at a time that the store has lost.
+    let is_newer = |other: &&Node| {
+        let generation = other.volume(name).map_or(0, |volume| volume.stamp.generation);
+        let own = claimed.map_or(0, |it| it.generation).max(found.map_or(0, |it| it.generation));
+        let is_released = record.released.contains(&other.id);
+        let is_lost = generation > 0 && generation == record.lost_generation && !is_released;
+        let is_known = is_released
+            && generation <= record.generation
+            && claimed.is_none_or(|it| it.generation != generation);
+        (is_lost || generation >= own.max(1)) && !is_known && !record.is_claimed_on(other.id)
+    };
+    let newer = nodes.find(is_newer).filter(|_| record.is_claimed_on(node.id))?;
+    let (host, newer) = (node.display_name(), newer.display_name());
+    Some(format!(
+        "{} is claimed on {host}, but {newer} has a copy that may be newer: choose one, \
+         as with 'skep volume release --to {newer} {}'",
+        describe(name),
+        argument(name)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logic::fixture;
+    use crate::model::volume::{Claim, NodeVolume};
+
+    /// Whether node 1, which reports `found`, may not use its claimed copy 1 of generation 1. Node 2
+    /// has a released copy of generation `other`, and the store has issued generation 2.
+    fn has_problem(level: u32, found: u64, other: u64) -> bool {
+        let node = |id, stamp| {
+            let mut node = fixture::node(id);
+            let volume = NodeVolume { name: "data".into(), local: true, stamp, ..<_>::default() };
+            node.description.volumes = Some(vec![volume]);
+            node.description.feature_level = Some(level);
+            node
+        };
+        let nodes = [
+            node(1, Stamp { id: found, generation: 1 }),
+            node(2, Stamp { id: 9, generation: other }),
+        ];
+        let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
+        let claimed =
+            ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1, ..<_>::default() };
+        let record = VolumeRecord::from(crate::logic::data::RecordFields {
+            claims: vec![Claim { service, node: id, node_name, provisional: None }],
+            copies: [(id, claimed)].into(),
+            released: [nodes[1].id].into(),
+            generation: 2,
+            ..<_>::default()
+        });
+        copy_problem("data", &record, &nodes[0], nodes.iter()).is_some()
+    }
+
+    #[test]
+    fn a_released_copy_is_newer_only_with_a_generation_that_the_store_never_issued() {
+        assert_eq!([2, 3].map(|other| has_problem(LEVEL, 1, other)), [false, true]);
+    }
+
+    #[test]
+    fn the_copy_of_a_node_below_the_feature_level_is_not_checked() {
+        assert_eq!([LEVEL - 1, LEVEL].map(|level| has_problem(level, 0, 0)), [false, true]);
+    }
+}

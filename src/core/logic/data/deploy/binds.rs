@@ -1,0 +1,220 @@
+//! Decides which binds each service claims, and brings them to the node of their group.
+//!
+//! Whether a path is claimed depends on the file, and on whether it is a socket, a device, on all
+//! nodes or on a network file system. A path that a service already claims is not examined again. A
+//! bind that overlaps a claimed one is claimed too, even if it is read-only.
+//!
+//! A relative bind to which no service writes data is configuration. The project folder has its
+//! original, and the deploy copies a newer version to the service's node.
+
+use super::Planner;
+use super::find::Found;
+use super::place::Placement;
+use super::service::{Planned, Source};
+use crate::base::collections::BTreeSet;
+use crate::base::id::NodeId;
+use crate::logic::data::writes_data_to;
+use crate::logic::restore::hold_reason;
+use crate::model::engine::deploy::DeployPlan;
+use crate::model::engine::volume::{BindClaim, KIND_DEVICE, KIND_SOCKET};
+use crate::model::host_path::may_hold_data;
+use crate::model::local_data::{DataLabels, overlaps};
+use crate::model::volume::{LABEL_PINNED, argument, is_bind};
+use crate::model::volume_copy::{BIND_LEVEL, LEVEL, Mismatch};
+
+impl Planner<'_> {
+    /// The host paths that each service claims, sorted.
+    pub(super) fn claimed_binds(&self) -> Vec<Vec<String>> {
+        let select = |service: &Planned<'_>, others: &[String]| {
+            let claimed =
+                service.new.sources().into_iter().filter(|it| self.claims(service, it, others));
+            Vec::from_iter(BTreeSet::from_iter(claimed.map(|source| source.name)))
+        };
+        let direct = Vec::from_iter(self.services.iter().flat_map(|it| select(it, &[])));
+        self.services.iter().map(|service| select(service, &direct)).collect()
+    }
+
+    fn claims(&self, service: &Planned<'_>, source: &Source<'_>, others: &[String]) -> bool {
+        let (path, is_relative) = (&source.name, service.is_relative(&source.name));
+        let is_listed = service.old.as_ref().is_some_and(|old| old.lists(path))
+            || (service.old.is_none()
+                && self.catalog.record(path).claim_of(service.new.name()).is_some());
+        let is_data = match is_relative {
+            true => !path.ends_with(".sock"),
+            false => {
+                is_bind(path) && may_hold_data(path) && !source.has_label(LABEL_PINNED, "false")
+            }
+        };
+        let is_everywhere = || {
+            let statuses = self.statuses_for(service, path);
+            statuses.len() > 1 && statuses.iter().all(|it| it.has_content)
+        };
+        let needs_node = || match source.mount.read_only {
+            true => service.is_compose() && (is_listed || !is_everywhere()),
+            false => service.new.has_one_copy(),
+        };
+        is_data
+            && !service.context.shared_binds
+            && service.new.count().is_some()
+            && (is_relative || others.iter().any(|other| overlaps(path, other)) || needs_node())
+            && (is_listed || self.is_local_data(service, path))
+    }
+
+    /// A network file system counts only if every node for the service has it, or has content there as
+    /// its server does. A task on another node would start with an empty directory.
+    pub(super) fn is_local_data(&self, service: &Planned<'_>, path: &str) -> bool {
+        let statuses = self.statuses_for(service, path);
+        let is_shared = statuses.iter().any(|it| it.is_network)
+            && statuses.iter().all(|it| it.is_network || it.has_content);
+        !is_shared && statuses.iter().all(|it| ![KIND_SOCKET, KIND_DEVICE].contains(&&*it.kind))
+    }
+
+    fn is_configuration(&self, path: &str) -> bool {
+        let writes = |it: &Planned<'_>| {
+            it.binds
+                .iter()
+                .any(|bind| overlaps(bind, path) && writes_data_to(&it.new.task.spec, bind))
+        };
+        let is_outside = |name: &str| self.services.iter().all(|it| it.new.name() != name);
+        let mut records =
+            self.catalog.records(path).into_iter().filter(|(inner, _)| overlaps(inner, path));
+        !self.services.iter().any(writes)
+            && !records.any(|(_, it)| {
+                it.is_written && it.claims.iter().any(|claim| is_outside(&claim.service))
+            })
+    }
+
+    /// Whether a new bind is configuration that the deploy can copy to any node.
+    pub(super) fn can_deliver(&self, Found { service, name, is_in_use, .. }: &Found<'_>) -> bool {
+        let has_version =
+            || (self.inspect)(name, true).get(&self.local).is_some_and(|it| it.version.is_some());
+        !is_in_use
+            && service.is_relative(name)
+            && self.has_content(name, self.local)
+            && self.is_configuration(name)
+            && self.catalog.has_level(BIND_LEVEL, &service.eligible)
+            && has_version()
+    }
+
+    /// Claims the group's new binds on its node, and compares them with the other nodes' paths.
+    pub(super) fn bring_binds(&self, placement: &Placement<'_>, plan: &mut DeployPlan) {
+        let node =
+            placement.nodes.first().copied().filter(|it| self.catalog.store.node(*it).is_some());
+        // The binds of a skipped member also decide where the group's volumes are created.
+        let is_written = placement.members.iter().any(|it| !it.context.is_skipped);
+        for found @ Found { service, name: path, .. } in
+            placement.found.iter().filter(|it| is_bind(&it.name))
+        {
+            if is_written && self.catalog.has_level(LEVEL, &[]) {
+                let mut claims = self.catalog.record(path).claims.clone();
+                let void = claims.extract_if(.., |claim| self.is_void(path, claim));
+                plan.claims.extend(void.map(|claim| request(path, &claim.service, None)));
+                let new = node.filter(|node| claims.iter().all(|claim| claim.node != *node));
+                plan.claims.extend(new.map(|_| request(path, service.new.name(), node)));
+            }
+            let away = node.filter(|node| *node != self.local && service.is_relative(path));
+            let away = away.filter(|_| self.has_content(path, self.local));
+            if away.is_some_and(|node| self.needs_copy(found, node)) && is_written {
+                plan.copies.push(request(path, service.new.name(), node));
+                continue;
+            }
+            // The claims of a held service may be older than its data.
+            let old = service.old.as_ref().filter(|old| hold_reason(&old.service).is_none());
+            if !found.is_in_use || old.is_none_or(|old| !old.lists(path)) {
+                self.check_new_bind(found, node, away.is_some());
+            }
+        }
+    }
+
+    /// Compares the project's files with those on the service's node, and warns if edits have no effect.
+    fn needs_copy(&self, Found { service, name: path, .. }: &Found<'_>, node: NodeId) -> bool {
+        let (statuses, host) = ((self.inspect)(path, true), self.catalog.node_name(node));
+        let [here, there] = [self.local, node].map(|id| statuses.get(&id)?.version.as_ref());
+        let is_empty = statuses.get(&node).is_some_and(|it| !it.has_content);
+        let (cause, remedy) = match (here, there) {
+            (Some(here), Some(there)) if here.digest == there.digest => return false,
+            _ if !self.is_configuration(path) => (
+                "services can write to it",
+                "mount it read-only if it is configuration, or else rename the outdated files here",
+            ),
+            _ if !statuses.contains_key(&node) => {
+                ("that node does not respond", "deploy again later")
+            }
+            _ if !self.catalog.has_level(BIND_LEVEL, &[node]) => {
+                ("the cluster is not upgraded", "edit it there")
+            }
+            (Some(_), _) if is_empty => return true,
+            (Some(here), Some(there)) if here.modified > there.modified => return true,
+            (Some(_), Some(_)) => (
+                "that copy was changed later",
+                "to replace it, 'touch' the path here and deploy again",
+            ),
+            _ => ("it is too large to copy in a deploy", "edit it there"),
+        };
+        service.warn(&format!(
+            "the service uses {path} on {host}, and the files on this node have no effect, because {cause}: {remedy}"
+        ));
+        false
+    }
+
+    fn check_new_bind(&self, found: &Found<'_>, node: Option<NodeId>, is_compared: bool) {
+        let (Found { service, name: path, .. }, catalog) = (found, self.catalog);
+        let mut content = self.nodes_with_content(path);
+        content.retain(|other| service.admits(*other) && !catalog.record(path).is_released(*other));
+        if let Some(node) = node {
+            let host = catalog.node_name(node);
+            // A renamed directory or a missing disk looks the same as one that the user has deleted.
+            if catalog.record(path).copies.contains_key(&node)
+                && self.status(path, node).is_some_and(|it| !it.exists)
+            {
+                service.refuse(&Mismatch::Missing.explain(path, &host));
+            } else if !is_compared
+                && content.iter().any(|other| *other != node)
+                && !self.can_deliver(found)
+            {
+                service.warn(&format!(
+                    "{path} has content on {}, and the service uses the path on {host}: to change \
+                     that, scale it to zero and run 'skep volume release --to NODE {}'",
+                    catalog.node_names(&content),
+                    argument(path)
+                ));
+            }
+        }
+        let mut unknown = service.eligible.clone();
+        unknown.retain(|other| !found.is_in_use && self.status(path, *other).is_none());
+        if !unknown.is_empty() {
+            service.warn(&format!(
+                "cannot ask {} for data in {path}: check below that the service uses the right node",
+                catalog.node_names(&unknown)
+            ));
+        }
+        if !found.is_in_use && service.is_relative(path) && !service.admits(self.local) {
+            service.warn(&format!(
+                "the constraints exclude this node, so the service mounts {path} of another node"
+            ));
+        }
+    }
+
+    /// Drops the service's claims on empty paths that none of its specs mounts. Otherwise each deploy
+    /// from a new directory would leave a claim behind.
+    pub(super) fn obsolete_claims(&self, service: &Planned<'_>) -> Vec<BindClaim> {
+        let previous = service.old.as_ref().and_then(|old| old.service.previous_spec.as_ref());
+        let previous =
+            previous.map(|spec| DataLabels::read(&spec.labels).binds).unwrap_or_default();
+        let (name, mut records) = (service.new.name(), self.catalog.records("/"));
+        records.retain(|path, record| {
+            let is_mounted = service.old.iter().chain([&service.new]).any(|it| it.mounts(path));
+            let claim = record.claim_of(name).filter(|_| !is_mounted && !previous.contains(path));
+            let status = claim
+                .filter(|_| !service.context.is_skipped)
+                .and_then(|it| self.status(path, it.node));
+            status.is_some_and(|it| !it.has_content)
+        });
+        records.keys().map(|path| request(path, name, None)).collect()
+    }
+}
+
+fn request(path: &str, service: &str, node: Option<NodeId>) -> BindClaim {
+    let node_id = node.map(|it| it.to_string()).unwrap_or_default();
+    BindClaim { path: path.to_owned(), service: service.to_owned(), node_id }
+}

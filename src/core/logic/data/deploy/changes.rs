@@ -1,0 +1,186 @@
+//! Reports changes that separate a service from data which it has claimed.
+
+use super::service::{Definition, Planned, Source};
+use super::{Planner, pins};
+use crate::logic::data::locate::own_claim;
+use crate::logic::data::named_mounts;
+use crate::model::local_data::{parse_volume_name, path_volume_name};
+use crate::model::volume::{LABEL_PINNED, describe, is_bind, is_node_local};
+
+impl Planner<'_> {
+    pub(super) fn check_changes(&self, service: &Planned<'_>) {
+        if service.new.spec().mode.is_job() && service.new.count().is_some() && service.is_compose()
+        {
+            self.check_job(service);
+        }
+        let Some(old) = &service.old else { return self.check_former_data(service) };
+        for source in old.sources() {
+            self.check_directory(service, old, &source);
+            let is_first = old.source_at(&source.target).is_some_and(|it| it.name == source.name);
+            let Some(claim) = own_claim(self.catalog, &source.name, &old.task) else { continue };
+            if is_first && !source.mount.read_only {
+                self.check_kept(service, &source);
+            }
+            let (name, host) = (&source.name, self.catalog.node_name(claim.node));
+            let can_spread =
+                service.binds.is_empty() && service.eligible.len() > 1 && !service.new.is_single();
+            let is_shared = service.new.volumes().contains(name) && !service.new.has_one_copy();
+            if old.has_one_copy()
+                && can_spread
+                && (is_shared || (old.is_single() && source.mount.keeps_image_path()))
+            {
+                service.warn(&format!(
+                    "several replicas do not stay with volume {name} on {host}, and start empty on \
+                     other nodes: constrain the service to {host}, or use NFS"
+                ));
+            }
+        }
+    }
+
+    /// Whether a node would create this source, empty.
+    pub(super) fn starts_empty(&self, service: &Planned<'_>, source: &Source<'_>) -> bool {
+        if !is_bind(&source.name) {
+            return self.holders(&source.name).is_empty();
+        }
+        let statuses = self.statuses_for(service, &source.name);
+        !statuses.is_empty() && statuses.iter().all(|it| !it.exists)
+    }
+
+    /// Checks that the service still has claimed data at the same path. Data that makes way for
+    /// another mount and stays mounted, as in a migration, passes.
+    fn check_kept(&self, service: &Planned<'_>, old: &Source<'_>) {
+        let (Source { name, target, mount }, data) = (old, describe(&old.name));
+        let (new, declared) = (service.new.source_at(target), &service.context.image_volumes);
+        let is_kept = new.as_ref().is_some_and(|new| match new.name == *name {
+            true => new.subpath() == old.subpath(),
+            false => !new.mount.keeps_image_path() && service.new.mounts(name),
+        });
+        let is_new = |path: &&String| service.old.iter().all(|it| it.source_at(path).is_none());
+        if let Some(path) = declared.iter().find(is_new)
+            && is_kept
+            && mount.keeps_image_path()
+            && !declared.contains(target)
+        {
+            service.warn(&format!(
+                "the image now declares {path} instead of {target}, and starts empty there: to go on \
+                 using the data, mount '{name}:{path}' as an external volume"
+            ));
+        }
+        if is_kept || !self.may_have_content(name) {
+            return;
+        }
+        let empty = new.filter(|new| {
+            let is_data =
+                is_node_local(&new.mount.driver_options) && !new.has_label(LABEL_PINNED, "false");
+            new.mount.keeps_image_path() || (is_data && self.starts_empty(service, new))
+        });
+        let message = match &empty {
+            _ if mount.keeps_image_path() => hidden(name, target),
+            None => format!("the service no longer has {data} at {target}; that data is kept"),
+            Some(new) if new.mount.keeps_image_path() => format!(
+                "the image keeps its data in {target}, which would no longer be {data}: mount that at {target} again"
+            ),
+            Some(new) => format!(
+                "{target} would start empty, because the new {} replaces {data}: correct the name",
+                describe(&new.name)
+            ),
+        };
+        match empty {
+            Some(_) => service.refuse(&format!(
+                "{message}, or run 'skep service rm {}' first to start empty",
+                service.new.name()
+            )),
+            None => service.warn(&message),
+        }
+    }
+
+    /// Refuses a relative path that replaces a bind, as when a stack is deployed from another copy of
+    /// its files: if it is missing, or if the service has its data on another node.
+    fn check_directory(&self, service: &Planned<'_>, current: &Definition<'_>, old: &Source<'_>) {
+        let is_replacement = |new: &Source<'_>| {
+            is_bind(&old.name) && service.is_relative(&new.name) && !current.mounts(&new.name)
+        };
+        let Some(Source { name: path, .. }) =
+            service.new.source_at(&old.target).filter(is_replacement)
+        else {
+            return;
+        };
+        let claimed = own_claim(self.catalog, &old.name, &current.task).map(|claim| claim.node);
+        let node = claimed.or(pins::of(current)).unwrap_or(self.local);
+        let exists = |path: &str, node| self.status(path, node).is_some_and(|it| it.exists);
+        if exists(&path, node) || self.can_deliver(&self.find(service, path.clone())) {
+            return;
+        }
+        if node != self.local && (exists(&path, self.local) || !exists(&old.name, node)) {
+            let (name, host) = (current.name(), self.catalog.node_name(node));
+            service.refuse(&format!(
+                "the service has its files on {host}, but {path} is on this node: deploy from the \
+                 same directory, or copy the files here and run 'skep service rm {name}' first"
+            ));
+        } else if exists(&old.name, node) {
+            service.refuse(&format!(
+                "the service mounts {} now, and {path} does not exist: correct the name, deploy from \
+                 the same directory, move the data, or create the new directory to start empty",
+                old.name
+            ));
+        }
+    }
+
+    /// Warns of the data that a new service does not mount, although a removed one of its name claimed it.
+    fn check_former_data(&self, service: &Planned<'_>) {
+        let new = &service.new;
+        let has_slots = named_mounts(&new.task.spec).any(|mount| mount.is_per_slot());
+        for (name, record) in self.catalog.records("") {
+            let Some(claim) = record.claim_of(new.name()).filter(|_| !new.mounts(&name)) else {
+                continue;
+            };
+            let message = match new.source_at(&record.image_path) {
+                Some(other) if own_claim(self.catalog, &other.name, &new.task).is_none() => {
+                    hidden(&name, &other.target)
+                }
+                _ if !record.image_path.is_empty() || (has_slots && !is_bind(&name)) => continue,
+                _ => format!(
+                    "the service does not get the data that it had in {name} on {} before it was removed",
+                    self.catalog.node_name(claim.node)
+                ),
+            };
+            if self.may_have_content(&name) {
+                service.warn(&message);
+            }
+        }
+    }
+
+    /// A job of `compose up` does not get the image volumes that it had as a service, nor the unnamed
+    /// ones of `stack deploy`, which have a node's ID as their slot.
+    fn check_job(&self, service: &Planned<'_>) {
+        let (job, sources) = (service.new.name(), service.new.sources());
+        for (node, copy) in
+            self.nodes().flat_map(|id| self.catalog.reports(id).map(move |it| (id, it)))
+        {
+            let name = &copy.name;
+            let mut unnamed =
+                sources.iter().filter(|it| it.name == path_volume_name(job, &it.target, 1));
+            let of_node = unnamed.find(|it| *name == path_volume_name(job, &it.target, node));
+            let of_image = parse_volume_name(name, job).map(|(path, _)| path);
+            let of_image =
+                of_image.filter(|it| *it == copy.image_path && service.new.source_at(it).is_none());
+            if let Some(path) = of_node.map(|it| it.target.clone()).or(of_image)
+                && self.catalog.copies(name).contains(&node)
+                && self.may_have_content(name)
+            {
+                service.refuse(&format!(
+                    "the job would start with an empty {path}: mount '{name}:{path}' as an external \
+                     volume, or remove the service and run 'skep volume rm --node {} {name}'",
+                    self.catalog.node_name(node)
+                ));
+            }
+        }
+    }
+}
+
+fn hidden(volume: &str, path: &str) -> String {
+    format!(
+        "the new mount at {path} hides the data in volume {volume}, which is kept: to go on using \
+         it, mount '{volume}:{path}' as an external volume"
+    )
+}

@@ -1,0 +1,173 @@
+//! Finds the nodes that have one volume or bind source of a service, and refuses to guess.
+
+use super::place::Placement;
+use super::service::{Definition, Planned};
+use super::{Planner, pins};
+use crate::base::id::NodeId;
+use crate::logic::data::group::all_slots;
+use crate::logic::data::locate::{followed_claim, keep_newest};
+use crate::logic::data::{has_started, local_data, sample_task};
+use crate::model::local_data::contains;
+use crate::model::task::TaskState;
+use crate::model::volume::{Claim, argument, describe, is_bind};
+use crate::model::volume_copy::LEVEL;
+
+pub(super) struct Found<'a> {
+    pub service: &'a Planned<'a>,
+    pub name: String,
+    /// The preferred node is first. Empty if there is no such data yet.
+    pub nodes: Vec<NodeId>,
+    /// A claim or a running service names the node. Otherwise the nodes have said what they have.
+    pub is_in_use: bool,
+}
+
+impl Planner<'_> {
+    pub(super) fn find<'a>(&self, service: &'a Planned<'a>, name: String) -> Found<'a> {
+        let claimed = self.claimed_node(service, &name);
+        let used = claimed.or_else(|| is_bind(&name).then(|| self.node_of_user(service, &name))?);
+        let nodes = used.map_or_else(|| self.unclaimed_copies(service, &name), |node| vec![node]);
+        Found { service, name, nodes, is_in_use: used.is_some() }
+    }
+
+    /// The claim that the scheduler would follow, or else one that the constraints exclude, or that
+    /// covers a parent directory.
+    fn claimed_node(&self, service: &Planned<'_>, name: &str) -> Option<NodeId> {
+        let followed = followed_claim(self.catalog, name, &service.new.task);
+        if let Some(claim) = followed.filter(|claim| !self.is_void(name, claim)) {
+            return Some(claim.node);
+        }
+        let records = self.catalog.records(if is_bind(name) { "/" } else { name });
+        records.iter().filter(|(outer, _)| contains(outer, name)).find_map(|(outer, record)| {
+            let applies = |claim: &&Claim| {
+                let is_related =
+                    outer == name || self.services.iter().any(|it| it.binds.contains(outer));
+                is_related
+                    && !self.is_void(outer, claim)
+                    && !self.is_foreign(service, name, claim.node)
+            };
+            record.claims.iter().find(applies).map(|claim| claim.node)
+        })
+    }
+
+    /// Whether a claim protects nothing: its task has not created the volume, or its service has
+    /// left a path that is empty. A path that was in use must be empty on all nodes.
+    pub(super) fn is_void(&self, name: &str, claim: &Claim) -> bool {
+        let catalog = self.catalog;
+        if !is_bind(name) {
+            let is_absent = catalog.store.node(claim.node).is_some_and(|it| it.lacks_volume(name));
+            return catalog.is_remote(claim.node, name)
+                || (claim.provisional.is_some() && is_absent);
+        }
+        let is_unused = !catalog.record(name).copies.contains_key(&claim.node);
+        let is_empty = || {
+            self.nodes_with_content(name).is_empty()
+                && !catalog.standbys().iter().any(|it| it.covers(name))
+        };
+        catalog.service(&claim.service).is_none_or(|it| !Definition::of(catalog, it).lists(name))
+            && self
+                .status(name, claim.node)
+                .is_some_and(|it| !it.has_content && (is_unused || (it.exists && is_empty())))
+    }
+
+    /// The node on which a service of the stack uses a path without a claim.
+    fn node_of_user(&self, service: &Planned<'_>, path: &str) -> Option<NodeId> {
+        // `stack deploy` runs readers and replicas also on nodes that lack the files.
+        let may_have_files = |node: &NodeId| {
+            !service.is_compose()
+                || self.status(path, *node).is_none_or(|it| it.has_content)
+                || self.nodes_with_content(path).is_empty()
+        };
+        let node_of = |user: &Definition<'_>| {
+            let tasks = self.catalog.store.tasks_of_service(user.service.id);
+            let tasks =
+                tasks.filter(|it| has_started(it) && it.status.state != TaskState::Rejected);
+            let last = tasks.max_by_key(|it| (it.is_active(), !it.slot, it.meta.version));
+            let node =
+                last.and_then(|it| it.node).filter(|it| self.catalog.store.node(*it).is_some());
+            let is_current =
+                |node: &NodeId| user.mounts(path) && !self.catalog.record(path).is_released(*node);
+            pins::of(user).or(node).filter(is_current).filter(may_have_files)
+        };
+        let others = self.services.iter().flat_map(|it| &it.old).chain(&self.orphans);
+        let others = others.filter_map(node_of).filter(|it| !self.is_foreign(service, path, *it));
+        service
+            .old
+            .as_ref()
+            .and_then(node_of)
+            .or_else(|| others.min_by_key(|it| !service.admits(*it)))
+    }
+
+    fn unclaimed_copies(&self, service: &Planned<'_>, name: &str) -> Vec<NodeId> {
+        let mut nodes =
+            if is_bind(name) { self.nodes_with_content(name) } else { self.catalog.copies(name) };
+        nodes.retain(|id| {
+            !self.catalog.is_remote(*id, name) && !self.is_foreign(service, name, *id)
+        });
+        if nodes.iter().any(|node| !self.catalog.record(name).is_released(*node)) {
+            nodes.retain(|node| !self.catalog.record(name).is_released(*node));
+        }
+        // An empty directory on an admitted node is the user's choice to start without the data.
+        let may_have_path =
+            |id: NodeId| is_bind(name) && self.status(name, id).is_none_or(|it| it.exists);
+        if service.eligible.iter().any(|id| nodes.contains(id) || may_have_path(*id)) {
+            nodes.retain(|node| service.admits(*node));
+        }
+        keep_newest(self.catalog, name, &mut nodes);
+        nodes
+    }
+
+    /// Whether the data on a node that the constraints exclude is that of another service, as when
+    /// each of several services has `/srv/data` on a node of its own.
+    fn is_foreign(&self, service: &Planned<'_>, name: &str, node: NodeId) -> bool {
+        let is_other = |Claim { service: other, node: claimed, .. }: &Claim| {
+            let is_ours = other == service.new.name() || self.context.orphans.contains(other);
+            *claimed == node && !is_ours && self.catalog.service(other).is_some()
+        };
+        !service.admits(node)
+            && (self.catalog.record(name).claims.iter().any(is_other)
+                || self.services.iter().any(|other| other.admits(node) && other.new.mounts(name)))
+    }
+
+    /// Refuses unclaimed data that has several copies, or may be on a node that is away since a restore.
+    pub(super) fn check_first_use(&self, placement: &Placement<'_>) {
+        for Found { service, name, nodes, .. } in placement.found.iter().filter(|it| !it.is_in_use)
+        {
+            // Generations do not order copies from another cluster, imported ones, or those of replicas.
+            let chooses = match service.old.as_ref().filter(|old| old.mounts(name)) {
+                Some(old) => {
+                    !old.has_one_copy() && service.is_compose() && !service.context.is_skipped
+                }
+                None => {
+                    service.new.sources().iter().any(|it| it.name == *name && !it.mount.read_only)
+                }
+            };
+            let nodes = Vec::from_iter(nodes.iter().copied().filter(|it| placement.admits(*it)));
+            let has_choice =
+                nodes.len() > 1 && !is_bind(name) && self.catalog.has_level(LEVEL, &[]);
+            if chooses && has_choice && self.may_have_content(name) {
+                service.refuse(&format!(
+                    "volume {name:?} has copies on {}, and skep does not know which is current: \
+                     choose one with 'skep volume release --to NODE {}', which lists them first",
+                    self.catalog.node_names(&nodes),
+                    argument(name)
+                ));
+            }
+        }
+        let Some(absent) = self.unmerged.iter().find(|it| placement.admits(**it)) else { return };
+        for service in &placement.members {
+            let new = &service.new.service;
+            let slots = all_slots(self.catalog, new).into_iter();
+            let of_slots = slots.flat_map(|slot| local_data(&new.spec, &sample_task(new, slot)));
+            let mut names = service.data().into_iter().chain(of_slots.map(|it| it.name));
+            if let Some(name) = names.find(|it| self.find(service, it.clone()).nodes.is_empty()) {
+                service.refuse(&format!(
+                    "{} would start empty, but may be on {}, which has not reconnected since the \
+                     cluster was recovered: start that node, exclude it with a constraint, or run \
+                     'skep node rm {absent}' if it is gone or was replaced",
+                    describe(&name),
+                    self.catalog.node_name(*absent)
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Plans what a deploy does about local data. A manager runs this, and the CLI prints the result.
+//!
+//! The scheduler places the tasks. The plan declares each service's binds and group in labels,
+//! claims the binds whose node is known, and refuses changes that endanger data.
+//!
+//! [`service`] reads the mounts, [`find`] locates each volume and bind, [`place`] chooses each
+//! group's node, and [`binds`] brings the binds there. [`changes`], [`writers`] and [`mounts`] check
+//! the result. [`pins`] stands in for claims until the cluster supports them.
+
+mod binds;
+mod changes;
+mod find;
+mod mounts;
+mod pins;
+mod place;
+mod service;
+#[cfg(test)]
+mod tests;
+mod writers;
+
+use std::cell::RefCell;
+
+use self::service::{Definition, Planned};
+use super::Catalog;
+use crate::base::collections::BTreeMap;
+use crate::base::id::NodeId;
+use crate::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
+use crate::model::engine::volume::DataStatus;
+use crate::model::local_data::DataLabels;
+use crate::model::service::ServiceSpec;
+
+/// What the nodes have at a host path or in a volume. A node that cannot be asked is absent.
+pub type Statuses = BTreeMap<NodeId, DataStatus>;
+
+/// Asks the nodes about a name, and with `true` also for the version of its content.
+pub type Inspect<'a> = &'a dyn Fn(&str, bool) -> Statuses;
+
+pub struct Planner<'a> {
+    catalog: &'a Catalog<'a>,
+    /// The node on which the user deploys.
+    local: NodeId,
+    /// The nodes that have not reconnected since a restore.
+    unmerged: Vec<NodeId>,
+    inspect: Inspect<'a>,
+    /// The nodes are asked once about each name, and only if a decision depends on it.
+    statuses: RefCell<BTreeMap<String, Statuses>>,
+    context: DeployContext,
+    services: Vec<Planned<'a>>,
+    orphans: Vec<Definition<'a>>,
+}
+
+impl std::fmt::Debug for Planner<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Planner").finish_non_exhaustive()
+    }
+}
+
+impl<'a> Planner<'a> {
+    #[must_use]
+    pub fn new(
+        catalog: &'a Catalog<'a>,
+        local: NodeId,
+        unmerged: Vec<NodeId>,
+        inspect: Inspect<'a>,
+    ) -> Self {
+        let (statuses, context, services, orphans) = Default::default();
+        Self { catalog, local, unmerged, inspect, statuses, context, services, orphans }
+    }
+
+    /// Plans a deploy of these services. The result has one entry for each.
+    #[must_use]
+    pub fn deploy(
+        mut self,
+        specs: Vec<(ServiceSpec, MountContext)>,
+        context: DeployContext,
+    ) -> DeployPlan {
+        let orphans = context.orphans.iter().filter_map(|name| self.catalog.service(name));
+        self.orphans = orphans.map(|it| Definition::of(self.catalog, it)).collect();
+        self.context = context;
+        let numbered = (0..).zip(specs);
+        self.services = numbered
+            .map(|(at, (spec, mounts))| Planned::new(self.catalog, at, spec, mounts))
+            .collect();
+        let binds = self.claimed_binds();
+        self.services.iter_mut().zip(binds).for_each(|(service, binds)| service.set_binds(binds));
+        let mut plan = DeployPlan::default();
+        for placement in self.place_groups() {
+            self.check_first_use(&placement);
+            self.bring_binds(&placement, &mut plan);
+            self.report_placement(&placement);
+        }
+        // A skipped service is checked too: another one could create its misspelt volume.
+        for service in self.services.iter().filter(|it| !it.is_one_off()) {
+            self.check_changes(service);
+            self.check_mounts(service);
+            self.check_writers(service);
+            self.keep_global_pin(service);
+            plan.claims.extend(self.obsolete_claims(service));
+        }
+        // A claim replaces a stale one of the same service, which must not be dropped afterwards.
+        plan.claims.sort_by_key(|claim| !claim.node_id.is_empty());
+        plan.services = self.services.into_iter().map(|it| it.result.into_inner()).collect();
+        plan
+    }
+
+    /// What a deploy would find about an update or a rollback of one service, as warnings.
+    #[must_use]
+    pub fn update(mut self, spec: &ServiceSpec) -> Vec<String> {
+        let mut service = Planned::new(self.catalog, 0, spec.clone(), MountContext::default());
+        let mut binds = DataLabels::read(&spec.labels).binds;
+        binds.retain(|path| service.new.mounts(path));
+        service.set_binds(binds);
+        self.services.push(service);
+        self.place_groups().iter().for_each(|placement| self.check_first_use(placement));
+        self.check_changes(&self.services[0]);
+        self.check_writers(&self.services[0]);
+        let (name, result) = (&spec.name, self.services[0].result.take());
+        let findings = result.errors.into_iter().chain(result.warnings);
+        let undo = format!("'skep service rollback {name}' undoes the change");
+        findings.map(|finding| format!("service {name}: {finding}. {undo}")).collect()
+    }
+
+    /// `None` if the node could not be asked.
+    fn status(&self, name: &str, node: NodeId) -> Option<DataStatus> {
+        let mut all = self.statuses.borrow_mut();
+        all.entry(name.to_owned())
+            .or_insert_with(|| (self.inspect)(name, false))
+            .get(&node)
+            .cloned()
+    }
+
+    /// The responses of the nodes that the service's constraints admit.
+    fn statuses_for(&self, service: &Planned<'_>, name: &str) -> Vec<DataStatus> {
+        service.eligible.iter().filter_map(|node| self.status(name, *node)).collect()
+    }
+
+    /// All nodes, the deploying one first.
+    fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        let others = self.catalog.store.nodes().map(|it| it.id).filter(|it| *it != self.local);
+        [self.local].into_iter().chain(others)
+    }
+
+    fn has_content(&self, name: &str, node: NodeId) -> bool {
+        self.status(name, node).is_some_and(|it| it.has_content)
+    }
+
+    fn nodes_with_content(&self, path: &str) -> Vec<NodeId> {
+        self.nodes().filter(|node| self.has_content(path, *node)).collect()
+    }
+
+    /// The nodes that have a claim on a name, or report it.
+    fn holders(&self, name: &str) -> Vec<NodeId> {
+        let reported = self.nodes().filter(|node| self.catalog.reported(*node, name).is_some());
+        self.catalog.record(name).claims.iter().map(|it| it.node).chain(reported).collect()
+    }
+
+    /// Whether the data has a copy that is not known to be empty.
+    fn may_have_content(&self, name: &str) -> bool {
+        self.holders(name).iter().any(|id| self.status(name, *id).is_none_or(|it| it.has_content))
+    }
+}

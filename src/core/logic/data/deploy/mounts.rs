@@ -1,0 +1,96 @@
+//! Reports mounts that will not have the data that the user expects.
+
+use super::Planner;
+use super::service::{Planned, Source};
+use crate::model::host_path::{is_file_name, may_hold_data};
+use crate::model::local_data::contains;
+use crate::model::volume::is_bind;
+use crate::model::volume_copy::LEVEL;
+
+impl Planner<'_> {
+    pub(super) fn check_mounts(&self, service: &Planned<'_>) {
+        if service.eligible.is_empty() {
+            return service.warn("no node satisfies the constraints, so the service will wait");
+        }
+        service.new.volumes().iter().for_each(|name| self.check_volume(service, name));
+        for source @ Source { name, target, mount } in &service.new.sources() {
+            if is_bind(name) {
+                self.check_bind(service, source);
+            } else if let Some(path) =
+                service.context.image_volumes.iter().find(|it| contains(target, it))
+                && !mount.keeps_image_path()
+            {
+                service.warn(&format!(
+                    "the image declares {path} as a volume, so that data is kept in a volume of its \
+                     own and not in {name}: to have it in {name}, mount that at exactly {path}"
+                ));
+            }
+        }
+    }
+
+    /// A node creates an empty volume if it lacks one.
+    fn check_volume(&self, service: &Planned<'_>, name: &String) {
+        let (holders, may_spread) = (self.holders(name), !service.runs_on_one_node());
+        let lacking =
+            Vec::from_iter(service.eligible.iter().copied().filter(|it| !holders.contains(it)));
+        if let Some(holder) =
+            holders.first().filter(|_| self.context.external_volumes.contains(name))
+        {
+            let (host, nodes) =
+                (self.catalog.node_name(*holder), self.catalog.node_names(&lacking));
+            if lacking == service.eligible {
+                service.refuse(&format!(
+                    "volume {name} is on {host}, but the service must run on {nodes}: change the \
+                     constraints, or first {}",
+                    self.catalog.relocation(name, *holder, None)
+                ));
+            } else if may_spread && !lacking.is_empty() {
+                service.warn(&format!("tasks on {nodes} will get an empty volume {name}"));
+            }
+        }
+        let mut others =
+            self.services.iter().map(|it| &it.new).filter(|it| it.name() != service.new.name());
+        if may_spread
+            && service.eligible.len() > 1
+            && service.new.count().is_some()
+            && let Some(other) = others.find(|other| other.volumes().contains(name))
+        {
+            service.warn(&format!(
+                "each node has its own volume {name}, so replicas on different nodes do not share it \
+                 with {}: constrain both to one node, or use NFS",
+                other.name()
+            ));
+        }
+    }
+
+    fn check_bind(&self, service: &Planned<'_>, source: &Source<'_>) {
+        let Source { name: path, mount, .. } = source;
+        let is_new = service.old.iter().all(|old| !old.mounts(path));
+        if is_new && mount.create_source && is_file_name(path) && self.starts_empty(service, source)
+        {
+            service.warn(&format!(
+                "{path} does not exist and will be created as a directory: if it is a file, create it first"
+            ));
+        }
+        let has_claims =
+            self.catalog.has_level(LEVEL, &[]) || !service.result.borrow().pin.is_empty();
+        let is_left_behind = service.eligible.len() == self.nodes().count().max(2)
+            && service.new.count().is_some()
+            && !(has_claims && service.binds.contains(path))
+            && !(service.context.shared_binds || service.is_relative(path))
+            && mount.driver_options.is_empty()
+            && may_hold_data(path)
+            && self.is_local_data(service, path);
+        if is_left_behind && !mount.read_only {
+            service.warn(&format!(
+                "the service writes to {path} on whichever node runs it, and leaves that data behind \
+                 when it moves: use a named volume, or add a constraint under deploy.placement"
+            ));
+        } else if is_left_behind && mount.create_source {
+            service.warn(&format!(
+                "the service reads {path} on whichever node runs it, and gets an empty directory \
+                 where that is missing: use a config or a relative path, or add a constraint"
+            ));
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Pins services to a node with a constraint, while the cluster's managers may not know the claims
+//! on binds. The first deploy at their feature level removes the pins, except from global services.
+
+use super::Planner;
+use super::place::Placement;
+use super::service::{Definition, Planned};
+use crate::base::id::NodeId;
+use crate::model::local_data::LABEL_PINNED_NODE;
+use crate::model::volume::is_bind;
+use crate::model::volume_copy::LEVEL;
+
+/// The node to which an earlier deploy pinned the service.
+pub(super) fn of(service: &Definition<'_>) -> Option<NodeId> {
+    service.spec().labels.get(LABEL_PINNED_NODE)?.parse().ok()
+}
+
+impl Planner<'_> {
+    /// The node for a group that the claim on one volume does not keep together or with its binds.
+    pub(super) fn pin_group(&self, group: &Placement<'_>) -> Option<NodeId> {
+        let Placement { members, found, nodes, .. } =
+            Some(group).filter(|_| !self.catalog.has_level(LEVEL, &[]))?;
+        let previous = members.iter().find_map(|it| of(it.old.as_ref()?));
+        let previous = previous.filter(|node| !found.is_empty() && group.admits(*node));
+        let is_common = |name: &String| members.iter().all(|it| it.new.volumes().contains(name));
+        let drifts = members.len() > 1 && !found.iter().any(|it| is_common(&it.name));
+        let is_needed = drifts || previous.is_some() || found.iter().any(|it| is_bind(&it.name));
+        let usable = self.nodes().filter(|node| drifts && group.admits(*node));
+        let any = usable.min_by_key(|node| !self.catalog.accepts_tasks(*node));
+        nodes.first().copied().filter(|_| is_needed).or(previous).or(any)
+    }
+
+    /// Keeps the pin of a global service with a relative bind, and warns if it has none.
+    pub(super) fn keep_global_pin(&self, service: &Planned<'_>) {
+        let (None, Some(path)) = (service.new.count(), service.context.relative_paths.first())
+        else {
+            return;
+        };
+        match service.old.as_ref().and_then(of) {
+            Some(node) if service.admits(node) => service.result.borrow_mut().pin = node.to_string(),
+            Some(node) => service.refuse(&format!(
+                "the service is pinned to its files on {}, where it can no longer run: copy the files \
+                 and run 'skep service rm {}' first",
+                self.catalog.node_name(node),
+                service.new.name()
+            )),
+            None => service.warn(&format!(
+                "a global service mounts {path} of each node, not this node's files: use a config, or \
+                 copy the files to every node and set x-skep.shared_binds"
+            )),
+        }
+    }
+}

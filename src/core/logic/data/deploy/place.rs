@@ -1,0 +1,349 @@
+//! Chooses the node of each group, or refuses the deploy if no node has all of its data.
+//!
+//! Existing data decides first, and then a directory that the user has prepared. A group with a
+//! relative bind goes to the deploying node. Under `compose up`, so does a new one that refers to
+//! its host in any way, and the groups with new volumes join the rest of their project.
+
+use std::cmp::Reverse;
+
+use super::Planner;
+use super::find::Found;
+use super::service::Planned;
+use crate::base::collections::BTreeSet;
+use crate::base::escape;
+use crate::base::id::NodeId;
+use crate::logic::data::Group;
+use crate::logic::data::locate::{followed_claim, own_claim};
+use crate::model::local_data::{DataLabels, LABEL_PREFERRED_NODE};
+use crate::model::service::HOST_GATEWAY;
+use crate::model::task::Task;
+use crate::model::volume::{argument, describe, is_bind};
+use crate::model::volume_copy::{BIND_LEVEL, LEVEL};
+
+/// Services of the file that run on one node.
+pub(super) struct Placement<'a> {
+    pub members: Vec<&'a Planned<'a>>,
+    pub found: Vec<Found<'a>>,
+    /// Empty if the scheduler is free to choose.
+    pub nodes: Vec<NodeId>,
+    /// The plan has chosen the node, because no data decides.
+    is_chosen: bool,
+}
+
+impl Placement<'_> {
+    pub(super) fn admits(&self, node: NodeId) -> bool {
+        self.members.iter().all(|service| service.admits(node))
+    }
+
+    fn is_open(&self) -> bool {
+        self.nodes.is_empty() && self.members.iter().all(|it| it.result.borrow().errors.is_empty())
+    }
+
+    /// Whether the group belongs on the deploying node. Without a new bind, existing services stay.
+    fn refers_to_host(&self) -> bool {
+        let refers = |service: &&Planned<'_>| {
+            let (task, container) = (&service.new.task.spec, &service.new.task.spec.container);
+            let has_path = container.mounts.iter().any(|mount| mount.host_path().is_some());
+            task.uses_host_network()
+                || container.hosts.iter().any(|line| line.starts_with(HOST_GATEWAY))
+                || (has_path && !service.context.shared_binds)
+        };
+        let is_new = self.members.iter().all(|it| it.old.is_none() && it.runs_on_one_node());
+        let has_bind = self.found.iter().any(|it| is_bind(&it.name));
+        self.found.iter().any(|it| it.service.is_relative(&it.name))
+            || (self.members[0].is_compose()
+                && (has_bind || (is_new && self.members.iter().any(refers))))
+    }
+
+    fn has_new_volumes(&self) -> bool {
+        let is_new = |it: &Found<'_>| it.service.old.iter().all(|old| !old.mounts(&it.name));
+        self.members[0].is_compose() && !self.found.is_empty() && self.found.iter().all(is_new)
+    }
+}
+
+impl Planner<'_> {
+    /// Every service is in exactly one placement.
+    pub(super) fn place_groups(&self) -> Vec<Placement<'_>> {
+        let (mut rest, mut all) = (Vec::from_iter(&self.services), Vec::new());
+        while !rest.is_empty() {
+            let mut members = vec![rest.remove(0)];
+            let services = &mut rest.iter().map(|it| &*it.new.service);
+            let names = [members[0].shared_names(), members[0].data()].concat();
+            let group = Group::among(self.catalog, services, &names, None);
+            members.extend(rest.extract_if(.., |it| {
+                group.services().any(|member| member.id == it.new.service.id)
+            }));
+            self.label_group(&members);
+            let size = if self.is_separated(&members) { 1 } else { members.len() };
+            all.extend(members.chunks(size).map(|members| self.follow_data(members)));
+        }
+        let mut open = Vec::from_iter((0..all.len()).filter(|at| all[*at].is_open()));
+        open.sort_by_key(|at| !all[*at].refers_to_host());
+        for at in open {
+            let node = self.choose_node(&all[at], &all);
+            (all[at].nodes, all[at].is_chosen) = (Vec::from_iter(node), node.is_some());
+        }
+        all
+    }
+
+    fn label_group(&self, members: &[&Planned<'_>]) {
+        let sorted = |list: fn(&Planned<'_>) -> Vec<String>| {
+            let all = members.iter().filter(|_| members.len() > 1).flat_map(|it| list(it));
+            Vec::from_iter(BTreeSet::from_iter(all))
+        };
+        for service in members.iter().filter(|_| self.catalog.has_level(LEVEL, &[])) {
+            let constraints = sorted(|it| it.new.task.spec.placement.constraints.clone());
+            DataLabels {
+                binds: service.binds.clone(),
+                group: sorted(|it| it.shared_names()),
+                constraints,
+            }
+            .write(&mut service.result.borrow_mut().labels);
+        }
+    }
+
+    /// Whether constraints or claims keep the members apart, which is then reported.
+    fn is_separated(&self, members: &[&Planned<'_>]) -> bool {
+        let is_claimed_apart = |name: String| {
+            let existing = members.iter().flat_map(|it| &it.old);
+            let claims = existing.filter_map(|old| own_claim(self.catalog, &name, &old.task));
+            BTreeSet::from_iter(claims.map(|claim| claim.node)).len() > 1
+        };
+        let has_node = self.nodes().any(|node| members.iter().all(|it| it.admits(node)));
+        if members.len() == 1
+            || (has_node && !members.iter().flat_map(|it| it.data()).any(is_claimed_apart))
+        {
+            return false;
+        }
+        match members
+            .iter()
+            .find(|it| it.eligible.is_empty() && it.new.task.spec.sharing().is_used())
+        {
+            Some(stuck) => stuck.refuse(
+                "no node suits all services that share its namespaces: change their constraints",
+            ),
+            None => members[0].warn(&format!(
+                "{} share volumes or binds, but no node suits them all; each node has its own copy",
+                Vec::from_iter(members.iter().map(|it| it.new.name())).join(", ")
+            )),
+        }
+        true
+    }
+
+    /// Finds the nodes that have all existing data of the members.
+    fn follow_data<'a>(&self, members: &[&'a Planned<'a>]) -> Placement<'a> {
+        let found =
+            members.iter().flat_map(|it| it.data().into_iter().map(|name| self.find(it, name)));
+        let mut placement = Placement {
+            members: members.to_vec(),
+            found: found.collect(),
+            nodes: Vec::new(),
+            is_chosen: false,
+        };
+        let mut located = Vec::from_iter(&placement.found);
+        located.retain(|it| !it.nodes.is_empty() && !self.can_deliver(it));
+        located.sort_by_key(|it| it.nodes.len());
+        let mut common = located.first().map(|it| it.nodes.clone()).unwrap_or_default();
+        for found @ Found { service, name, nodes, .. } in &located {
+            // The tasks wait until the user has brought the data of a removed node back.
+            let waits = self.catalog.store.node(nodes[0]).is_none()
+                && followed_claim(self.catalog, name, &service.new.task).is_some();
+            let (first, is_admitted) =
+                (common[0], |node: &NodeId| waits || placement.admits(*node));
+            common.retain(|node| nodes.contains(node) && is_admitted(node));
+            if common.is_empty() {
+                match nodes.iter().find(|node| is_admitted(node)) {
+                    Some(node) => {
+                        service.refuse(&self.split([(located[0], first), (found, *node)]))
+                    }
+                    None => self.refuse_excluded(found, &placement),
+                }
+                break;
+            }
+        }
+        // The scheduler chooses among the copies of volumes, but does not see the content of binds.
+        common.truncate(if placement.found.iter().any(|it| is_bind(&it.name)) {
+            1
+        } else {
+            usize::MAX
+        });
+        placement.nodes = common;
+        placement
+    }
+
+    /// The refusal for data on two nodes. It names the data that is easier to move.
+    fn split(&self, mut pair: [(&Found<'_>, NodeId); 2]) -> String {
+        pair.sort_by_key(|(it, node)| {
+            (
+                !self.catalog.is_gone(*node),
+                is_bind(&it.name) && !it.is_in_use,
+                is_bind(&it.name),
+                it.is_in_use,
+            )
+        });
+        let [(moved, from), (other, to)] = pair;
+        let is_pinned = moved.service.old.as_ref().and_then(super::pins::of).is_some();
+        format!(
+            "{} is on {} and {} on {}, but they must be on one node: first {}{}",
+            describe(&moved.name),
+            self.catalog.node_name(from),
+            describe(&other.name),
+            self.catalog.node_name(to),
+            if is_pinned { "deploy the previous file once to remove its pins, then " } else { "" },
+            self.catalog.relocation(&moved.name, from, Some(to))
+        )
+    }
+
+    /// Refuses data on a node that the constraints of a member exclude.
+    fn refuse_excluded(&self, found: &Found<'_>, placement: &Placement<'_>) {
+        let (catalog, name, from) = (self.catalog, &found.name, found.nodes[0]);
+        let mut members = [found.service].into_iter().chain(placement.members.iter().copied());
+        let member = members.find(|it| !it.admits(from)).unwrap_or(found.service);
+        let problem = match catalog.store.node(from) {
+            None => "was removed".to_owned(),
+            Some(_) => format!("the constraints of {} exclude", member.new.name()),
+        };
+        let mut old = placement.members.iter().flat_map(|it| &it.old);
+        let is_constrained = old.any(|it| !it.task.spec.placement.constraints.is_empty());
+        let first = if is_constrained && !catalog.is_gone(from) {
+            "deploy without the constraints, "
+        } else {
+            ""
+        };
+        let remedy = catalog.relocation(name, from, self.nodes().find(|it| placement.admits(*it)));
+        let host = catalog.node_name(from);
+        let empty = match (catalog.record(name).is_claimed_on(from), is_bind(name)) {
+            (true, false) => {
+                format!("scale its services to zero and run 'skep volume release {name}'")
+            }
+            (true, true) => format!(
+                "create the path there, scale its services to zero and run 'skep volume release {}'",
+                argument(name)
+            ),
+            (false, true) => "create the path there".to_owned(),
+            (false, false) => format!("run 'skep volume rm --node {host} {name}'"),
+        };
+        member.refuse(&format!(
+            "{} is on {host}, which {problem}: {first}{remedy}, and deploy again. To start empty, {empty}",
+            describe(name)
+        ));
+    }
+
+    /// Checks that a node can run these groups. The stack's tasks may all be replaced.
+    fn check_node(
+        &self,
+        node: NodeId,
+        groups: &mut dyn Iterator<Item = &Placement<'_>>,
+    ) -> Result<(), String> {
+        let members = Vec::from_iter(groups.flat_map(|it| &it.members).map(|it| it.member()));
+        let is_ours = |task: &Task| {
+            let mut old = self.services.iter().flat_map(|it| &it.old).chain(&self.orphans);
+            old.any(|it| it.service.id == task.service)
+        };
+        self.catalog.can_host(node, &Vec::from_iter(&members), &is_ours)
+    }
+
+    /// The node for a group without data, unless the scheduler is free to choose.
+    fn choose_node(&self, placement: &Placement<'_>, all: &[Placement<'_>]) -> Option<NodeId> {
+        let fits = |group: &Placement<'_>, node: NodeId| {
+            let beside = all.iter().filter(|other| other.nodes == [node]);
+            let beside =
+                beside.filter(|other| self.check_node(node, &mut [*other].into_iter()).is_ok());
+            self.catalog.accepts_tasks(node)
+                && self.check_node(node, &mut beside.chain([group])).is_ok()
+        };
+        let count_prepared = |node: NodeId| {
+            let paths = placement
+                .found
+                .iter()
+                .filter(|it| is_bind(&it.name) && !it.service.is_relative(&it.name));
+            paths.filter(|it| self.status(&it.name, node).is_some_and(|it| it.exists)).count()
+        };
+        let (is_local, is_prepared) =
+            (placement.refers_to_host(), self.nodes().any(|it| count_prepared(it) > 0));
+        let has_bind = placement.found.iter().any(|it| is_bind(&it.name));
+        // Without a bind to claim, the choice needs a leader that knows its label.
+        let has_effect = has_bind || self.catalog.has_level(BIND_LEVEL, &[]);
+        let nodes = self
+            .nodes()
+            .filter(|_| has_effect && (is_local || is_prepared || placement.has_new_volumes()));
+        let rank = |node: &NodeId| {
+            let with_data = all.iter().filter(|other| !other.found.is_empty());
+            let settled = with_data.clone().filter(|other| other.nodes.contains(node)).count();
+            let possible = with_data.filter(|other| other.is_open() && fits(other, *node)).count();
+            let mut standbys =
+                self.catalog.standbys().iter().filter(|it| it.copied.holder == *node);
+            let is_holder =
+                standbys.any(|it| placement.found.iter().any(|data| it.covers(&data.name)));
+            Reverse((
+                is_holder,
+                count_prepared(*node),
+                is_local && *node == self.local,
+                settled,
+                possible,
+            ))
+        };
+        let best = nodes.filter(|node| fits(placement, *node)).min_by_key(rank);
+        // The project's files must not stay behind when a node becomes suitable later.
+        let has_files = placement.found.iter().any(|it| !it.nodes.is_empty());
+        best.or_else(|| self.nodes().find(|node| has_files && placement.admits(*node)))
+    }
+
+    /// Labels or pins the members, says where they run, and warns if they cannot start there.
+    pub(super) fn report_placement(&self, placement: &Placement<'_>) {
+        let (catalog, pin) = (self.catalog, self.pin_group(placement));
+        let nodes = pin.map_or_else(|| placement.nodes.clone(), |node| vec![node]);
+        if let [node] = nodes[..] {
+            for Found { service, name, .. } in placement.found.iter().filter(|it| it.is_in_use) {
+                let wait = catalog.is_gone(node).then(|| {
+                    let state = if catalog.is_down(node) { "is down" } else { "was removed" };
+                    format!(
+                        "{} is on {}, which {state}, so the service will wait. If that node does not return, {}",
+                        describe(name),
+                        catalog.node_name(node),
+                        catalog.relocation(name, node, None)
+                    )
+                });
+                wait.or_else(|| catalog.problem(name, node)).inspect(|it| service.warn(it));
+            }
+            let unfit = self.check_node(node, &mut [placement].into_iter()).err();
+            unfit.filter(|_| !catalog.is_gone(node)).inspect(|it| placement.members[0].warn(it));
+        }
+        let is_free = nodes.is_empty() || placement.is_chosen;
+        let allowed = |node: &NodeId| placement.admits(*node) && (is_free || nodes.contains(node));
+        let chosen =
+            nodes.first().filter(|_| placement.is_chosen && catalog.has_level(BIND_LEVEL, &[]));
+        for service in &placement.members {
+            let mut result = service.result.borrow_mut();
+            let old =
+                service.old.as_ref().and_then(|it| it.spec().labels.get(LABEL_PREFERRED_NODE));
+            let preferred = chosen.map(NodeId::to_string).or_else(|| old.cloned());
+            result.labels.extend(preferred.map(|node| (LABEL_PREFERRED_NODE.to_owned(), node)));
+            result.pin = pin.map(|node| node.to_string()).unwrap_or_default();
+            result.allowed_nodes = self.nodes().filter(allowed).map(|it| it.to_string()).collect();
+            result.note = self.note(service, &nodes).unwrap_or_default();
+        }
+    }
+
+    /// Says which data a service keeps, and where.
+    fn note(&self, service: &Planned<'_>, nodes: &[NodeId]) -> Option<String> {
+        let (sources, mut data) = (service.new.sources(), service.data());
+        data.retain(|it| !is_bind(it) || !nodes.is_empty() || self.catalog.has_level(LEVEL, &[]));
+        for source in sources.iter().filter(|source| source.mount.keeps_image_path()) {
+            let own = data.iter_mut().filter(|name| **name == source.name);
+            own.for_each(|name| *name = format!("the image's {}", source.target));
+        }
+        let hosts =
+            Vec::from_iter(nodes.iter().map(|node| self.catalog.node_name(*node))).join(" or ");
+        let text = match (data.join(", "), nodes) {
+            _ if service.context.is_skipped || service.is_one_off() => return None,
+            (data, [_, ..]) if data.is_empty() && service.old.is_none() => {
+                format!("starts on {hosts}")
+            }
+            (data, _) if data.is_empty() => return None,
+            (data, []) => format!("keeps {data} on the node where it first starts"),
+            (data, _) => format!("keeps {data} on {hosts}"),
+        };
+        Some(escape::single_line(&format!("Service {} {text}", service.new.name())).into_owned())
+    }
+}

@@ -1,0 +1,242 @@
+//! The old and new definitions of a service in a deploy, and what they mount.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+
+use crate::base::collections::BTreeSet;
+use crate::base::escape;
+use crate::base::id::{NodeId, ServiceId};
+use crate::logic::data::group::{Member, all_slots};
+use crate::logic::data::{Catalog, NamedMount, image_volumes, named_mounts, sample_task};
+use crate::logic::scheduler::meets_constraints;
+use crate::model::compose_labels::{is_compose, is_one_off};
+use crate::model::engine::deploy::{MountContext, ServiceDataPlan};
+use crate::model::local_data::DataLabels;
+use crate::model::protocol::delivery::clean_path;
+use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
+use crate::model::task::Task;
+
+/// Named volumes are local to a service in this mode, unless their options say otherwise.
+const SINGLE: Mode = Mode::Replicated { replicas: 1 };
+
+pub(super) struct Definition<'a> {
+    pub service: Cow<'a, Service>,
+    /// The next task of its first slot, with the volumes of its image.
+    pub task: Task,
+}
+
+/// A volume or host path that the first replica mounts.
+pub(super) struct Source<'a> {
+    pub name: String,
+    pub target: String,
+    pub mount: &'a Mount,
+}
+
+impl<'a> Definition<'a> {
+    pub(super) fn of(catalog: &Catalog<'_>, service: &'a Service) -> Self {
+        Self::new(catalog, Cow::Borrowed(service))
+    }
+
+    fn new(catalog: &Catalog<'_>, service: Cow<'a, Service>) -> Self {
+        let slot = all_slots(catalog, &service).first().copied().unwrap_or(1);
+        let task = match service.spec.mode {
+            Mode::Replicated { .. } => image_volumes::next_task(catalog, &service, slot),
+            _ => sample_task(&service, slot),
+        };
+        Self { service, task }
+    }
+
+    pub(super) fn spec(&self) -> &ServiceSpec {
+        &self.service.spec
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.spec().name.as_str()
+    }
+
+    /// The number of tasks, unless the service is global.
+    pub(super) fn count(&self) -> Option<u64> {
+        match self.spec().mode {
+            Mode::Replicated { replicas: total } | Mode::ReplicatedJob { total, .. } => Some(total),
+            Mode::Global | Mode::GlobalJob => None,
+        }
+    }
+
+    pub(super) fn is_single(&self) -> bool {
+        self.count().is_some_and(|count| count <= 1)
+    }
+
+    /// Whether all tasks use one copy of each volume. Under `compose up`, replicas do.
+    pub(super) fn has_one_copy(&self) -> bool {
+        self.is_single() || (self.count().is_some() && is_compose(&self.spec().labels))
+    }
+
+    /// A volume with `o=bind` appears under its path first, and then under its name.
+    pub(super) fn sources(&self) -> Vec<Source<'_>> {
+        let mounts = self.task.spec.container.mounts.iter();
+        let paths = mounts.filter_map(|mount| Some((bind_path(mount)?, mount)));
+        let volumes = named_mounts(&self.task.spec).filter(NamedMount::has_fixed_name);
+        let all = paths.chain(volumes.map(|it| (it.name_for(&self.task), it.mount)));
+        all.map(|(name, mount)| Source { name, target: clean_path(&mount.target), mount }).collect()
+    }
+
+    pub(super) fn source_at(&self, target: &str) -> Option<Source<'_>> {
+        self.sources().into_iter().find(|source| source.target == target)
+    }
+
+    pub(super) fn mounts(&self, name: &str) -> bool {
+        self.sources().iter().any(|source| source.name == name)
+    }
+
+    /// Whether the labels claim this host path.
+    pub(super) fn lists(&self, path: &str) -> bool {
+        DataLabels::read(&self.spec().labels).binds.iter().any(|it| it == path)
+    }
+
+    /// The volumes on a node's disk that all replicas mount.
+    pub(super) fn volumes(&self) -> BTreeSet<String> {
+        self.common_volumes(&|mount| mount.pins(SINGLE))
+    }
+
+    fn common_volumes(&self, selects: &dyn Fn(&NamedMount<'_>) -> bool) -> BTreeSet<String> {
+        let is_common = |it: &NamedMount<'_>| {
+            self.is_single() || !(it.is_per_slot() || it.mount.keeps_image_path())
+        };
+        let mounts = named_mounts(&self.task.spec).filter(|it| is_common(it) && selects(it));
+        mounts.map(|mount| mount.name_for(&self.task)).collect()
+    }
+}
+
+impl Source<'_> {
+    pub(super) fn subpath(&self) -> &str {
+        if let MountKind::Volume { subpath, .. } = &self.mount.kind { subpath } else { "" }
+    }
+
+    pub(super) fn has_label(&self, key: &str, value: &str) -> bool {
+        matches!(&self.mount.kind, MountKind::Volume { labels, .. } if labels.get(key).is_some_and(|it| it == value))
+    }
+}
+
+/// The source of a bind, or the device of a volume with `o=bind`, unless it is a template.
+fn bind_path(mount: &Mount) -> Option<String> {
+    let mut options = mount.driver_options.get("o").into_iter().flat_map(|it| it.split(','));
+    let is_bind =
+        mount.driver_options.is_empty() || options.any(|it| matches!(it, "bind" | "rbind"));
+    mount.host_path().filter(|path| is_bind && !path.contains("{{"))
+}
+
+/// A service of the file.
+pub(super) struct Planned<'a> {
+    pub new: Definition<'a>,
+    pub old: Option<Definition<'a>>,
+    pub context: MountContext,
+    /// The nodes that satisfy its constraints.
+    pub eligible: Vec<NodeId>,
+    /// The host paths that it claims, sorted.
+    pub binds: Vec<String>,
+    pub result: RefCell<ServiceDataPlan>,
+}
+
+impl<'a> Planned<'a> {
+    /// A new service gets an ID from its `position` in the file.
+    pub(super) fn new(
+        catalog: &Catalog<'a>,
+        position: u128,
+        spec: ServiceSpec,
+        context: MountContext,
+    ) -> Self {
+        let current = catalog.service(spec.name.as_str());
+        let nodes = catalog.store.nodes().filter(|node| meets_constraints(node, &spec.task));
+        let eligible = nodes.map(|node| node.id).collect();
+        let id = current.map_or(ServiceId::new(u128::MAX - position), |it| it.id);
+        let (meta, previous_spec, spec_version, update_status, job, vips) = Default::default();
+        let ports = spec.endpoint.ports.clone();
+        let service = Service {
+            id,
+            meta,
+            spec,
+            previous_spec,
+            spec_version,
+            ports,
+            update_status,
+            job,
+            vips,
+        };
+        let mut new = Definition::new(catalog, Cow::Owned(service));
+        for path in &context.image_volumes {
+            let mount = new.task.image_mount(path);
+            new.task.spec.container.mounts.extend(mount);
+        }
+        let old = current.map(|service| Definition::of(catalog, service));
+        Self { new, old, context, eligible, binds: Vec::new(), result: RefCell::default() }
+    }
+
+    /// Also labels the new definition, so that the rules see its binds.
+    pub(super) fn set_binds(&mut self, binds: Vec<String>) {
+        self.binds.clone_from(&binds);
+        let labels = DataLabels { binds, group: self.shared_names(), constraints: Vec::new() };
+        labels.write(&mut self.new.service.to_mut().spec.labels);
+    }
+
+    /// Other services have a copy of each volume on every node that runs one of their tasks.
+    pub(super) fn runs_on_one_node(&self) -> bool {
+        let new = &self.new;
+        new.is_single()
+            || !self.binds.is_empty()
+            || (new.has_one_copy() && !new.volumes().is_empty())
+    }
+
+    /// The volumes and binds that decide its node.
+    pub(super) fn data(&self) -> Vec<String> {
+        let volumes = self.new.volumes().into_iter().filter(|_| self.runs_on_one_node());
+        volumes.chain(self.binds.clone()).collect()
+    }
+
+    /// What its spec names, and other services can share only on its node.
+    pub(super) fn shared_names(&self) -> Vec<String> {
+        let volumes = self.new.common_volumes(&|it| {
+            (it.pins(SINGLE) || it.is_shared_tmpfs(SINGLE)) && !it.mount.keeps_image_path()
+        });
+        let (spec, volumes) =
+            (self.new.spec(), volumes.into_iter().filter(|_| self.runs_on_one_node()));
+        volumes
+            .chain(self.binds.clone())
+            .chain(spec.task.sharing().group_names(&spec.name))
+            .collect()
+    }
+
+    pub(super) fn member(&self) -> Member<'_> {
+        Member { service: &self.new.service, task: self.new.task.clone() }
+    }
+
+    pub(super) fn admits(&self, node: NodeId) -> bool {
+        self.eligible.contains(&node)
+    }
+
+    /// Whether the file names this host path relative to the project or the home directory.
+    pub(super) fn is_relative(&self, path: &str) -> bool {
+        self.context.relative_paths.iter().any(|it| clean_path(it) == path)
+    }
+
+    pub(super) fn is_compose(&self) -> bool {
+        is_compose(&self.new.spec().labels)
+    }
+
+    pub(super) fn is_one_off(&self) -> bool {
+        is_one_off(&self.new.spec().labels)
+    }
+
+    /// Refuses the deploy. Only the first cause is reported, because it often explains the others.
+    pub(super) fn refuse(&self, message: &str) {
+        let errors = &mut self.result.borrow_mut().errors;
+        errors.extend(errors.is_empty().then(|| escape::single_line(message).into_owned()));
+    }
+
+    pub(super) fn warn(&self, message: &str) {
+        let (mut result, message) =
+            (self.result.borrow_mut(), escape::single_line(message).into_owned());
+        if result.errors.is_empty() && !result.warnings.contains(&message) {
+            result.warnings.push(message);
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Reports a service that seems to be another one under a new name: it would write beside that one,
+//! or leave its data behind. The other one is an orphan of the stack, or runs the same image outside it.
+//!
+//! After `stack rm`, a service with a new name is a new service. Outside the stack, the deploy only
+//! warns if the service has another name and command, as a backup job has. It also only warns of an
+//! absolute bind beside separate data, such as a common download directory.
+
+use super::service::{Definition, Planned, Source};
+use super::{Planner, pins};
+use crate::base::id::NodeId;
+use crate::logic::data::locate::own_claim;
+use crate::model::host_path::may_hold_data;
+use crate::model::image::reference::Reference;
+use crate::model::local_data::{LABEL_NAMESPACE, overlaps, parse_volume_name};
+use crate::model::protocol::delivery::clean_path;
+use crate::model::service::{Mode, ServiceSpec};
+use crate::model::volume::{LABEL_SHAREABLE, describe, is_bind};
+
+impl Planner<'_> {
+    pub(super) fn check_writers(&self, service: &Planned<'_>) {
+        for orphan in &self.orphans {
+            let message =
+                self.left_behind(service, orphan).or_else(|| self.second_writer(service, orphan));
+            message.inspect(|it| service.refuse(it));
+        }
+        let spec = service.new.spec();
+        let starts = runs(spec) && service.old.iter().all(|old| !runs(old.spec()));
+        for other in self.catalog.store.services().filter(|it| starts && runs(&it.spec)) {
+            let mut ours = self.services.iter().flat_map(|it| &it.old).chain(&self.orphans);
+            if has_same_image(spec, &other.spec) && ours.all(|it| it.service.id != other.id) {
+                self.check_outsider(service, &Definition::of(self.catalog, other));
+            }
+        }
+    }
+
+    fn second_writer(&self, service: &Planned<'_>, orphan: &Definition<'_>) -> Option<String> {
+        let new = &service.new;
+        let is_unchanged = service.old.as_ref().is_some_and(|old| {
+            old.spec().task.container == new.spec().task.container && old.count() == new.count()
+        });
+        let mut tasks = self.catalog.store.tasks_of_service(orphan.service.id);
+        let is_over = !runs(orphan.spec()) && !tasks.any(|task| task.is_active());
+        if self.context.prune
+            || is_unchanged
+            || is_over
+            || [new.count(), orphan.count()].contains(&Some(0))
+        {
+            return None;
+        }
+        let taken = written(orphan);
+        let shared = written(new)
+            .into_iter()
+            .find(|own| taken.iter().any(|it| overlaps(&own.name, &it.name)))?;
+        Some(format!(
+            "service {} is not in the file, but still writes to {}: deploy with --prune to replace it, \
+             or keep it in the file if both may write",
+            orphan.name(),
+            describe(&shared.name)
+        ))
+    }
+
+    /// Takes a new service for a renamed orphan if it has the same image repository or path. If the
+    /// data has a name of its own, both must match, and the service must get new data instead.
+    fn left_behind(&self, service: &Planned<'_>, orphan: &Definition<'_>) -> Option<String> {
+        let is_same = has_same_image(service.new.spec(), orphan.spec());
+        let is_replaced = |old: &Source<'_>| match service.new.source_at(&old.target) {
+            new if is_named_after(orphan, old) => is_same || new.is_some(),
+            // Without --prune, the old service keeps running with this data.
+            new => {
+                let is_claimed = own_claim(self.catalog, &old.name, &orphan.task).is_some();
+                self.context.prune
+                    && is_same
+                    && is_claimed
+                    && new.is_some_and(|new| self.starts_empty(service, &new))
+            }
+        };
+        let Source { name, target, .. } = orphan.sources().into_iter().find(|old| {
+            let is_dropped =
+                !old.mount.read_only && self.services.iter().all(|it| !it.new.mounts(&old.name));
+            service.old.is_none()
+                && is_dropped
+                && is_replaced(old)
+                && self.may_have_content(&old.name)
+        })?;
+        let (old, kind) =
+            (orphan.name(), if is_bind(&name) { "" } else { " as an external volume" });
+        Some(format!(
+            "the service seems to replace {old}, but would not get its data in {target}: mount \
+             '{name}:{target}'{kind} and deploy with --prune, or run 'skep service rm {old}' first to \
+             start empty"
+        ))
+    }
+
+    /// The node on which `other` writes to the data, if the service could reach it there.
+    fn writing_node(
+        &self,
+        service: &Planned<'_>,
+        other: &Definition<'_>,
+        name: &str,
+    ) -> Option<NodeId> {
+        let node = own_claim(self.catalog, name, &other.task).map(|it| it.node).or(pins::of(other));
+        let remote = || self.nodes().find(|node| self.catalog.is_remote(*node, name));
+        let is_allowed = is_bind(name) && service.context.shared_binds;
+        node.filter(|node| service.admits(*node) && !is_allowed).or_else(remote)
+    }
+
+    fn check_outsider(&self, service: &Planned<'_>, other: &Definition<'_>) {
+        let (old, own, mut taken) = (other.name(), written(&service.new), written(other));
+        let remedy = match other.spec().labels.get(LABEL_NAMESPACE) {
+            Some(stack) => format!(
+                "deploy under the name {stack} to keep that stack's volumes, or run 'skep stack rm \
+                 --detach=false {stack}' first to start without those that are named after it"
+            ),
+            None => format!("run 'skep service rm {old}' first"),
+        };
+        // A container keeps a directory that is renamed on the host.
+        for Source { name: path, target, .. } in taken.iter().filter(|it| is_bind(&it.name)) {
+            if let Some(Source { name: new, .. }) =
+                service.new.source_at(target).filter(|it| is_bind(&it.name))
+                && let Some(node) = self.writing_node(service, other, path)
+                && self.status(path, node).is_some_and(|it| !it.exists)
+                && self.has_content(&new, node)
+            {
+                service.refuse(&format!(
+                    "{path} seems to be {new} now, and service {old} still writes to it: {remedy}"
+                ));
+            }
+        }
+        let files = |it: &Source<'_>| clean_path(&format!("/data/{}", it.subpath()));
+        let is_private = |name: &str| !is_bind(name) || service.is_relative(name);
+        let is_shared = |theirs: &mut Source<'_>| {
+            own.iter().any(|it| it.name == theirs.name && overlaps(&files(it), &files(theirs)))
+        };
+        let shared = taken.extract_if(.., is_shared);
+        let shared =
+            shared.filter_map(|it| Some((self.writing_node(service, other, &it.name)?, it.name)));
+        let Some((node, name)) = shared.max_by_key(|(_, name)| is_private(name)) else { return };
+        // A volume that is named after its service, or only stands for a host path, is no difference.
+        taken.retain(|it| {
+            is_bind(&it.name) || !(is_named_after(other, it) || it.mount.host_path().is_some())
+        });
+        let cause =
+            format!("service {old} runs the same image and already writes to {}", describe(&name));
+        let [new, running] = [service.new.spec(), other.spec()].map(|spec| {
+            let (stack, container) = (spec.labels.get(LABEL_NAMESPACE), &spec.task.container);
+            (
+                spec.name.as_str().strip_prefix(stack.map_or("", String::as_str)),
+                [&container.command, &container.args],
+            )
+        });
+        if (new.0 != running.0 && new.1 != running.1) || !(is_private(&name) || taken.is_empty()) {
+            return service.warn(&format!("{cause}: if that is a database, stop one of them"));
+        }
+        let allow = match is_bind(&name) {
+            true => format!(
+                "give the service 'x-skep: {{shared_binds: true}}' and the constraint node.hostname=={}",
+                self.catalog.node_name(node)
+            ),
+            false => "give the volume 'x-skep: {shareable: true}'".to_owned(),
+        };
+        service.refuse(&format!("{cause}: {remedy}. If both may write, {allow}"));
+    }
+}
+
+/// Whether the service has replicas, or is a job that runs again.
+const fn runs(spec: &ServiceSpec) -> bool {
+    matches!(spec.mode, Mode::Replicated { replicas: 1.. })
+        || (spec.schedule.is_some() && !spec.stopped)
+}
+
+fn has_same_image(a: &ServiceSpec, b: &ServiceSpec) -> bool {
+    let [a, b] =
+        [a, b].map(|it| Reference::parse(&it.task.container.image).ok().map(|it| it.name()));
+    a.is_some() && a == b
+}
+
+/// The volumes and host paths that a service writes to, unless they are shareable.
+fn written<'a>(service: &'a Definition<'_>) -> Vec<Source<'a>> {
+    let mut sources = service.sources();
+    sources.retain(|it| {
+        !it.mount.read_only && !it.has_label(LABEL_SHAREABLE, "true") && may_hold_data(&it.name)
+    });
+    sources
+}
+
+fn is_named_after(service: &Definition<'_>, source: &Source<'_>) -> bool {
+    !service.spec().mode.is_job()
+        && parse_volume_name(&source.name, service.name()).is_some_and(|it| it.0 == source.target)
+}

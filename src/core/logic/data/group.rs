@@ -1,0 +1,254 @@
+//! Finds the services and data that must be on one node, and checks whether a node can take them.
+//!
+//! After a removal, the store keeps only a service's claims. They record no slot or spec version, so
+//! all claims with one service name on one node then form one group.
+
+use super::sources::shared_data;
+use super::{Catalog, image_volumes, local_data, named_mounts};
+use crate::base::collections::BTreeSet;
+use crate::base::id::NodeId;
+use crate::logic::scheduler::{check_fit, meets_constraints};
+use crate::model::local_data::{contains, overlaps, parse_volume_name};
+use crate::model::node::Availability;
+use crate::model::service::{Mode, Service};
+use crate::model::task::Task;
+use crate::model::volume::{describe, is_bind};
+use crate::model::volume_move::GROUP_MAX;
+
+/// One slot of a service.
+#[derive(Debug)]
+pub(crate) struct Member<'a> {
+    pub service: &'a Service,
+    /// The task that the slot would get next.
+    pub task: Task,
+}
+
+#[derive(Debug)]
+pub(crate) struct Group<'a> {
+    pub members: Vec<Member<'a>>,
+    /// The volumes, bind sources and namespaces, starting with those that were asked for.
+    pub names: Vec<String>,
+}
+
+impl<'a> Group<'a> {
+    /// Those of `services` that are connected to `names`. With a node, only through its copies.
+    pub(super) fn among(
+        catalog: &Catalog<'_>,
+        services: &mut dyn Iterator<Item = &'a Service>,
+        names: &[String],
+        node: Option<NodeId>,
+    ) -> Self {
+        let mut group = Self { members: Vec::new(), names: Vec::new() };
+        names.iter().for_each(|name| group.add_name(name));
+        let services = services.take_while(|_| !names.is_empty());
+        let services = Vec::from_iter(services.map(|it| (it, shared_data(&it.spec))));
+        let mut next = 0;
+        while let Some(name) = group.names.get(next).cloned() {
+            next += 1;
+            for (service, shared) in &services {
+                let is_shared = shared.iter().any(|other| overlaps(&name, other));
+                let slots =
+                    if is_shared { all_slots(catalog, service) } else { slots_for(service, &name) };
+                for slot in slots {
+                    if group.has(service, slot)
+                        || node.is_some_and(|node| !uses_copy(catalog, service, &name, node))
+                    {
+                        continue;
+                    }
+                    let task = image_volumes::next_task(catalog, service, slot);
+                    let data = local_data(&service.spec, &task);
+                    if is_shared || data.iter().any(|it| it.name == name) {
+                        let names = data.iter().map(|it| &it.name).chain(shared);
+                        names.for_each(|other| group.add_name(other));
+                        group.members.push(Member { service, task });
+                    }
+                }
+            }
+        }
+        group
+    }
+
+    /// The other services of a service's group, wherever they run.
+    pub(crate) fn beside(catalog: &Catalog<'a>, service: &Service) -> Self {
+        let others = catalog.store.services().filter(|it| it.id != service.id);
+        Self::among(catalog, &mut others.map(AsRef::as_ref), &shared_data(&service.spec), None)
+    }
+
+    /// The group that uses a node's copies of `names`. It keeps only the data that is on that node.
+    pub(crate) fn on_node(catalog: &Catalog<'a>, names: &[String], node: NodeId) -> Self {
+        let services = &mut catalog.store.services().map(AsRef::as_ref);
+        let mut group = Self::among(catalog, services, names, Some(node));
+        group.names.retain(|name| {
+            let is_reported = || !is_bind(name) && catalog.copies(name).contains(&node);
+            (catalog.record(name).is_claimed_on(node) || is_reported())
+                && !catalog.is_remote(node, name)
+        });
+        group
+    }
+
+    /// If no service uses the group, adds the unused data that removed services have claimed beside it.
+    pub(crate) fn with_removed_services(mut self, catalog: &Catalog<'a>, node: NodeId) -> Self {
+        let mut next = 0;
+        while let Some(name) = self.names.get(next).filter(|_| self.members.is_empty()).cloned() {
+            next += 1;
+            let mut removed = catalog.record(&name).claims.clone();
+            removed.retain(|it| it.node == node && catalog.service(&it.service).is_none());
+            for (other, record) in catalog.records("") {
+                let mut claims = removed.iter().filter_map(|it| record.claim_of(&it.service));
+                let is_nested = overlaps(&name, &other) && record.is_claimed_on(node);
+                if (is_nested || claims.any(|claim| claim.node == node))
+                    && Self::on_node(catalog, std::slice::from_ref(&other), node).members.is_empty()
+                {
+                    self.add_name(&other);
+                }
+            }
+        }
+        self
+    }
+
+    fn add_name(&mut self, name: &String) {
+        if !self.names.contains(name) {
+            self.names.push(name.clone());
+        }
+    }
+
+    fn has(&self, service: &Service, slot: u64) -> bool {
+        self.members.iter().any(|it| it.service.id == service.id && it.task.slot == slot)
+    }
+
+    /// A service appears once for each of its slots.
+    pub(crate) fn services(&self) -> impl Iterator<Item = &'a Service> + Clone {
+        self.members.iter().map(|member| member.service)
+    }
+
+    /// What has to be copied: the data without the bind sources that are inside others.
+    pub(crate) fn roots(&self) -> Vec<String> {
+        let is_inside =
+            |name: &String| self.names.iter().any(|outer| outer != name && contains(outer, name));
+        self.names.iter().filter(|name| !is_inside(name)).cloned().collect()
+    }
+
+    /// Checks that skep can copy the group's data.
+    pub(crate) fn check_copyable(&self) -> Result<(), String> {
+        if self.roots().len() > GROUP_MAX {
+            return Err(format!("more than {GROUP_MAX} volumes would have to be copied together"));
+        }
+        for Member { task, .. } in &self.members {
+            let mounts = named_mounts(&task.spec).filter(|it| it.has_driver_options());
+            let mut names = mounts.filter(|it| it.is_node_local()).map(|it| it.name_for(task));
+            if let Some(name) = names.find(|name| self.names.contains(name)) {
+                return Err(format!(
+                    "volume {name:?} has driver options, so skep does not store its data: attach \
+                     its device to the other node, or use a plain volume or a bind mount"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no member is between two specs. A switch of nodes would replace a working task
+    /// with one whose spec is untested, or is known to fail.
+    pub(crate) fn check_updates(&self, catalog: &Catalog<'_>) -> Result<(), String> {
+        for service in self.services().filter(|it| it.runs().is_none()) {
+            let (name, mut tasks) =
+                (&service.spec.name, catalog.store.tasks_of_service(service.id));
+            if tasks.any(|task| task.is_active() && task.is_outdated(service)) {
+                return Err(format!(
+                    "the update of service {name} is not complete: wait for it, or run 'skep \
+                     service rollback {name}'"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a node can receive the group's data, and run all its members.
+    pub(crate) fn check_target(&self, catalog: &Catalog<'_>, to: NodeId) -> Result<(), String> {
+        for (name, record) in catalog.records("") {
+            if let Some(claim) = record.claims.iter().find(|claim| claim.node == to)
+                && self.names.iter().any(|own| overlaps(own, &name))
+            {
+                let (data, host) = (describe(&name), catalog.node_name(to));
+                return Err(format!("service {} has its own {data} on {host}", claim.service));
+            }
+        }
+        let is_member = |task: &Task| self.services().any(|service| service.id == task.service);
+        let is_replaced = |task: &Task| {
+            is_member(task) && self.members.iter().any(|member| member.task.slot == task.slot)
+        };
+        catalog.can_host(to, &Vec::from_iter(&self.members), &is_replaced)
+    }
+}
+
+impl Catalog<'_> {
+    /// Checks that the scheduler would put all members on a node, once that is connected and the
+    /// replaced tasks have stopped.
+    pub(super) fn can_host(
+        &self,
+        id: NodeId,
+        members: &[&Member<'_>],
+        is_replaced: &dyn Fn(&Task) -> bool,
+    ) -> Result<(), String> {
+        let host = self.node_name(id);
+        let node = self.store.node(id).ok_or_else(|| format!("{host} was removed"))?;
+        if node.spec.availability != Availability::Active {
+            return Err(format!(
+                "{host} accepts no tasks: run 'skep node update --availability active {host}'"
+            ));
+        }
+        let placed = self.store.tasks_of_node(id).map(AsRef::as_ref);
+        let mut beside: Vec<&Task> = placed.collect();
+        beside.retain(|task| task.is_active() && task.is_assigned() && !is_replaced(task));
+        for Member { service, task } in members {
+            let spec = &service.spec;
+            check_fit(node, &beside, task).map_err(|reason| {
+                let remedy = "change it, or choose another node";
+                format!("{host} cannot run service {} ({reason}): {remedy}", spec.name)
+            })?;
+            let keeps_running = matches!(spec.mode, Mode::Replicated { replicas: 1.. });
+            beside.extend(keeps_running.then_some(task));
+        }
+        Ok(())
+    }
+}
+
+/// The slots of a service whose tasks all run on one node. More than [`GROUP_MAX`] cannot have
+/// volumes of their own, so one further slot is enough to notice that.
+pub(super) fn all_slots(catalog: &Catalog<'_>, service: &Service) -> BTreeSet<u64> {
+    let Mode::Replicated { replicas } = service.spec.mode else { return [1].into() };
+    let count = usize::try_from(replicas).unwrap_or(usize::MAX).clamp(1, GROUP_MAX + 1);
+    let active = catalog.store.tasks_of_service(service.id).filter(|task| task.is_active());
+    let active = BTreeSet::from_iter(active.map(|task| task.slot));
+    let mut preferred =
+        image_volumes::slot(catalog, &service.spec).into_iter().chain(active).chain(1..);
+    let mut slots = BTreeSet::new();
+    while slots.len() < count {
+        slots.extend(preferred.next());
+    }
+    slots
+}
+
+/// The slots in which a template or the service's image may lead to a volume of this name.
+fn slots_for(service: &Service, name: &str) -> BTreeSet<u64> {
+    let of_image = parse_volume_name(name, service.spec.name.as_str()).map(|(_, slot)| slot);
+    let mut slots = BTreeSet::from_iter(of_image);
+    for mount in named_mounts(&service.spec.task).filter(|_| !is_bind(name)) {
+        if mount.is_per_slot() {
+            // The slot number may follow a digit of the template, as in `db2{{.Task.Slot}}`.
+            let runs = name.split(|it: char| !it.is_ascii_digit());
+            let numbers = runs.flat_map(|run| (0..run.len()).filter_map(|at| run.get(at..)));
+            slots.extend(numbers.filter_map(|number| number.parse::<u64>().ok()));
+        } else if mount.name.contains("{{") {
+            slots.insert(1);
+        }
+    }
+    slots
+}
+
+/// Whether the service would use this node's copy. Claims and constraints can keep it elsewhere.
+pub(crate) fn uses_copy(catalog: &Catalog<'_>, service: &Service, name: &str, id: NodeId) -> bool {
+    match catalog.record(name).claim_of(service.spec.name.as_str()) {
+        Some(claim) => claim.node == id,
+        None => catalog.store.node(id).is_none_or(|it| meets_constraints(it, &service.spec.task)),
+    }
+}
