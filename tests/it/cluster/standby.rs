@@ -354,3 +354,32 @@ fn a_promotion_fails_if_a_service_cannot_start_afterwards() {
     fs::remove_dir(path).unwrap();
     assert_fails(manager, "volume promote -f data", "service db has not started: ");
 }
+
+#[test]
+fn a_restore_creates_deleted_binds_and_leaves_a_newer_member_alone() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let manager = &cluster.nodes[0];
+    let path = |name: &str| manager.dir.join("app").join(name).display().to_string();
+    let (files, members) = (["db/row", "single", "added/row"].map(path), ["db", "single", "added"]);
+    ["db", "added"].iter().for_each(|it| fs::create_dir_all(path(it)).unwrap());
+    files.iter().for_each(|it| fs::write(it, "kept").unwrap());
+    let deploy = |members: &[&str]| {
+        let mounts = Vec::from_iter(members.iter().map(|it| format!("./{it}:/{it}")));
+        let text = format!("services: {{db: {{image: skep/hello, volumes: {mounts:?}}}}}");
+        fs::write(path("compose.yaml"), text).unwrap();
+        run(manager, &format!("compose -f {} up -d", path("compose.yaml")));
+    };
+    let db = path("db");
+    deploy(&members[..2]);
+    run(manager, &format!("volume standby add --interval 1s --max-pause 20s {db}"));
+    let point = manager.ok(&["volume", "history", "--format", "{{.Time}}", &db]);
+    deploy(&members);
+    wait_for_round(manager);
+    assert!(run(manager, &format!("volume export {}", files[1])).out.contains("kept"));
+    assert_fails(manager, &format!("volume import --replace -i /dev/null {db}"), "in use by task");
+
+    fs::remove_dir_all(&db).and_then(|()| fs::remove_file(&files[1])).unwrap();
+    let restored = run(manager, &format!("volume restore -f --at {point} {db}"));
+    assert!(restored.err.contains("stays as it is"), "{restored:?}");
+    assert_eq!(files.map(|it| fs::read_to_string(it).unwrap()), ["kept"; 3]);
+}

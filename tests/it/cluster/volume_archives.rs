@@ -399,3 +399,43 @@ fn a_slow_export_shows_one_instant_while_its_writer_runs() {
     let output = ok(&node, script);
     assert!(["0 data\n", "1 data\n"].contains(&&*output.out), "{output:?}");
 }
+
+#[test]
+fn host_paths_are_exported_and_imported_on_another_node() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let (node, other) = (&cluster.nodes[0], cluster.id(1));
+    ok(
+        node,
+        &format!(
+            r#"mkdir files; (cd files; python3 -c "$FILL")
+        skep volume export --node {other} -o all.tar ./files
+        skep volume import --node {other} -i all.tar new/parent/copy
+        diff <(describe files) <(describe new/parent/copy)
+        skep volume export files/text | skep volume import new/file
+        cmp files/text new/file; test $(stat -c %u:%a new/file) = 3000000:4755"#
+        ),
+    );
+    fails(node, "skep volume import -i all.tar new/file", "add --replace");
+    fails(
+        node,
+        "head -c 9999 all.tar | skep volume import --replace new/file",
+        "nothing was imported",
+    );
+    fails(node, "skep volume export ./missing", "does not exist");
+    fails(node, "skep volume export .", "data root");
+    ok(
+        node,
+        "skep volume import --replace -i all.tar new/file
+        cmp files/text new/file.replaced-*; test $(ls -A new | wc -l) = 3",
+    );
+
+    ok(
+        node,
+        "mkdir disk small; echo row >small/file; chmod 750 small; mount -t tmpfs none disk
+        trap 'umount disk' EXIT
+        skep volume export ./small | skep volume import ./disk
+        skep volume export ./disk | skep volume import ./back
+        diff -r small back; test $(stat -c %a back) = 750
+        (skep volume import --replace -i all.tar ./disk 2>&1 || true) | grep 'mount point'",
+    );
+}

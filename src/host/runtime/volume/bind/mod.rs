@@ -104,3 +104,15 @@ fn holds_home(path: &Path, passwd: &str) -> bool {
             && fields.nth(2).is_some_and(|it| Path::new(it).starts_with(path))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_homes_of_people_keep_their_names() {
+        let passwd = "pi:x:1000:1000::/home/pi:/bin/sh\nmysql:x:105:105::/var/lib/mysql:/bin/false";
+        let paths = ["/home", "/home/pi", "/home/pi/data", "/var/lib/mysql"];
+        assert_eq!(paths.map(|it| holds_home(Path::new(it), passwd)), [true, true, false, false]);
+    }
+}

@@ -145,3 +145,21 @@ impl Volumes {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::encoding::wire;
+
+    #[test]
+    fn the_file_format_is_stable() {
+        let stamp = StoredStamp { stamp: Stamp { id: 3, generation: 2 }, node: None };
+        let bytes = wire::encode(
+            Kind::BIND_STAMPS,
+            VERSION,
+            &Stamps::from([("/a".to_owned(), (stamp, 7))]),
+            99,
+        );
+        assert_eq!(bytes.unwrap(), [113, 0, 1, 0, 8, 0, 0, 0, 1, 2, b'/', b'a', 3, 2, 0, 7]);
+    }
+}

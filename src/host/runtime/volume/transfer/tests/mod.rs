@@ -1,5 +1,7 @@
 //! Moves a volume between two data roots, with restarts between the steps.
 
+mod binds;
+
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -10,9 +12,10 @@ use crate::base::id::{ClusterId, TaskId};
 use crate::host::os::tree::remove_tree;
 use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::volume::Volumes;
-use crate::host::transfer::{FrameReader, Message, Operation, Request, write_frame};
+use crate::host::transfer::{FrameReader, Message, Operation, Request, WITH_ROUNDS, write_frame};
 use crate::model::encoding::wire::{self, Kind};
 use crate::model::service::Labels;
+use crate::model::volume::is_bind;
 
 const CLUSTER: ClusterId = ClusterId::new(1);
 const OLD_TASK: TaskId = TaskId::new(1);
@@ -23,6 +26,8 @@ struct Node {
     root: PathBuf,
     volumes: Volumes,
     is_running: bool,
+    /// The volume or bind source that moves.
+    name: String,
 }
 
 impl Tasks for Node {
@@ -51,7 +56,12 @@ impl Node {
         let nodes = ["source", "target"].map(|role| {
             let name = format!("skep-move-{name}-{role}-{}", std::process::id());
             let root = std::env::temp_dir().join(name);
-            Self { volumes: Volumes::for_test(root.clone()), root, is_running: false }
+            Self {
+                volumes: Volumes::for_test(root.clone()),
+                root,
+                is_running: false,
+                name: "db".to_owned(),
+            }
         });
         nodes[0].create(&Labels::from([("tier".into(), "gold".into())]));
         nodes[0].write("one");
@@ -86,8 +96,9 @@ impl Node {
     /// Sends a request, and calls `work` with the manager's end of the connection.
     fn open<T>(&self, id: u64, operation: Operation, work: impl FnOnce(&UnixStream) -> T) -> T {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let request = Message::Request(Request { id, volume: "db".to_owned(), operation });
-        write_frame(&mut &ours, &request, &[]).unwrap();
+        let request = Message::Request(Request { id, volume: self.name.clone(), operation });
+        write_frame(&mut &ours, &request, if is_bind(&self.name) { WITH_ROUNDS } else { &[] })
+            .unwrap();
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 self.volumes.serve_transfer(&theirs, CLUSTER, self, &|it, _| panic!("{it:?}"))
@@ -281,6 +292,6 @@ fn the_state_has_golden_bytes() {
         let bytes = wire::encode(Kind::VOLUME_TRANSFER, 1, &state, 1 << 10).unwrap();
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
     });
-    expect_test::expect_file!["../../../../../tests/data/wire/volume-transfer-1.hex"]
+    expect_test::expect_file!["../../../../../../tests/data/wire/volume-transfer-1.hex"]
         .assert_eq(&lines.concat());
 }
