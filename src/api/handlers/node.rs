@@ -105,7 +105,10 @@ fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
     let when = if is_down { format!("once {host} is back, and after") } else { "after".to_owned() };
     let resume = format!("It resumes {when} 'skep node update --availability active {host}'");
     let warning = |(service, name): (String, String)| {
-        let remedy = match (is_bind(&name), is_drain) {
+        // An earlier deploy may have pinned the service instead of claiming the path.
+        let is_pinned =
+            is_bind(&name) && view.volumes.get(&name).is_none_or(|it| !it.is_claimed_on(node.id));
+        let remedy = match (is_pinned, is_drain) {
             _ if view.standbys.iter().any(|it| it.can_replace(&name)) => {
                 format!("It continues on its standby after 'skep volume promote {name}'")
             }
@@ -119,13 +122,11 @@ fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
                  {name}' lets the service start elsewhere without that data"
             ),
             (true, _) => {
-                // An earlier deploy has pinned the service instead of claiming the path.
-                let step = match view.volumes.get(&name).filter(|it| it.is_claimed_on(node.id)) {
-                    Some(_) => format!("run 'skep volume release --to NODE {name}'"),
-                    None => format!("run 'skep service rm {service}' and deploy there"),
-                };
                 let resume = if is_drain { format!("{resume}. ") } else { String::new() };
-                format!("{resume}To move the service, copy the files to another node, then {step}")
+                format!(
+                    "{resume}To move the service, copy the files to another node, then run \
+                     'skep service rm {service}' and deploy there"
+                )
             }
         };
         format!(
