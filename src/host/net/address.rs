@@ -330,7 +330,7 @@ mod tests {
         assert_eq!(check_free(&address), Ok(()));
     }
 
-    fn check(advertise: &str, listen: &str) -> Result<(String, String), CodedError> {
+    fn check(advertise: &str, listen: &str) -> Result<(String, String), String> {
         choose(advertise, listen).map_err(String::from)
     }
 
