@@ -28,7 +28,9 @@ pub(super) fn plan(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<
     let (view, mut specs) = (engine.view()?, Vec::new());
     for DeployedService { mut spec, context } in services {
         // The stack's networks may not exist yet.
-        spec.task_template.networks.retain(|it| PREDEFINED.contains(&it.target.as_str()));
+        let exists =
+            |target: &str| PREDEFINED.contains(&target) || convert::network::is_host(target);
+        spec.task_template.networks.retain(|it| exists(&it.target));
         let spec = convert::service_request::parse(spec, &view, &mut Vec::new())?;
         specs.push((spec.into_spec(), context));
     }
