@@ -130,7 +130,10 @@ pub(super) fn promotion(site: &mut Site) {
 pub(super) fn restore_of_deleted_data(site: &mut Site) {
     site.run_for_all(&format!("{ADD_STANDBY} --interval 1h"));
     KINDS.iter().for_each(|kind| fs::remove_dir_all(site.path(PI1, kind.name)).unwrap());
-    site.run_for_all("volume restore DATA");
+    for data in KINDS.iter().map(Kind::argument) {
+        let points = site.run(&format!("volume history -q {data}")).out;
+        site.run(&format!("volume restore --at {} {data}", points.lines().next().unwrap()));
+    }
     site.assert_all_serve(PI1, "first");
 }
 
@@ -177,7 +180,7 @@ pub(super) fn data_deleted_under_a_stopped_service(site: &mut Site) {
     for kind in &KINDS {
         let import = site.task_remedy(kind, "volume import");
         assert!(!site.path(PI1, kind.name).exists(), "{} was created empty", kind.name);
-        site.run(&format!("{import} <{}.tar", kind.service));
+        site.run(&format!("{import} -i {}.tar", kind.service));
     }
     site.assert_all_serve(PI1, "first");
 }
