@@ -166,8 +166,8 @@ fn a_bind_starts_on_the_node_with_its_content_and_stays_there() {
     assert!(manager.skep(&["check", "--cluster"]).out.contains(&problem));
     fs::rename(on_disk(worker, "away"), on_disk(worker, "redis")).unwrap();
 
-    let drain = fails(manager, "node update --availability drain --move-volumes pi2");
-    assert!(drain.contains("app_db will wait") && drain.contains("does not copy"), "{drain}");
+    let drain = run(manager, "node update --availability drain pi2").err;
+    assert!(drain.contains("app_db will wait") && drain.contains("--move-volumes pi2"), "{drain}");
     put_file(manager, "redis");
     assert!(fails(manager, &format!("volume release -f {path}")).contains("--to NODE"));
     run(manager, &format!("volume release -f --to pi1 {path}/"));

@@ -11,8 +11,8 @@ use crate::daemon::engine::Engine;
 use crate::daemon::error::RequestError;
 use crate::logic::data::Catalog;
 use crate::logic::manager::io::{Command, CommandError, View};
-use crate::logic::standby::candidates;
 use crate::logic::standby::io::Status;
+use crate::logic::standby::request::add_command;
 use crate::model::engine::standby as json;
 use crate::model::node::NodeState;
 use crate::model::standby::{Freshness, Goal, Standby, StandbyCommand};
@@ -74,7 +74,7 @@ pub(super) fn add(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
     let node = (!node.is_empty()).then(|| node::lookup(&view, node).map(|it| it.id)).transpose()?;
     let measure =
         |id, name: &str| smol::block_on(status(engine, &view, id, name, [true, false])).ok();
-    let command = Catalog::with_view(&view, |it| candidates::command(it, &request, node, &measure));
+    let command = Catalog::with_view(&view, |it| add_command(it, &request, node, &measure));
     let refusal =
         |reason| format!("cannot add a standby for {}: {reason}", describe(&request.name));
     send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?)

@@ -10,7 +10,7 @@ use crate::base::id::NodeId;
 use crate::logic::scheduler::{check_fit, meets_constraints};
 use crate::model::local_data::{contains, overlaps, parse_volume_name};
 use crate::model::node::Availability;
-use crate::model::service::{Mode, Service};
+use crate::model::service::{Mode, Service, ServiceSpec};
 use crate::model::task::Task;
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_move::GROUP_MAX;
@@ -47,8 +47,11 @@ impl<'a> Group<'a> {
             next += 1;
             for (service, shared) in &services {
                 let is_shared = shared.iter().any(|other| overlaps(&name, other));
-                let slots =
-                    if is_shared { all_slots(catalog, service) } else { slots_for(service, &name) };
+                let slots = if is_shared {
+                    all_slots(catalog, service)
+                } else {
+                    slots_for(&service.spec, &name)
+                };
                 for slot in slots {
                     if group.has(service, slot)
                         || node.is_some_and(|node| !uses_copy(catalog, service, &name, node))
@@ -229,10 +232,10 @@ pub(super) fn all_slots(catalog: &Catalog<'_>, service: &Service) -> BTreeSet<u6
 }
 
 /// The slots in which a template or the service's image may lead to a volume of this name.
-fn slots_for(service: &Service, name: &str) -> BTreeSet<u64> {
-    let of_image = parse_volume_name(name, service.spec.name.as_str()).map(|(_, slot)| slot);
+pub(crate) fn slots_for(spec: &ServiceSpec, name: &str) -> BTreeSet<u64> {
+    let of_image = parse_volume_name(name, spec.name.as_str()).map(|(_, slot)| slot);
     let mut slots = BTreeSet::from_iter(of_image);
-    for mount in named_mounts(&service.spec.task).filter(|_| !is_bind(name)) {
+    for mount in named_mounts(&spec.task).filter(|_| !is_bind(name)) {
         if mount.is_per_slot() {
             // The slot number may follow a digit of the template, as in `db2{{.Task.Slot}}`.
             let runs = name.split(|it: char| !it.is_ascii_digit());

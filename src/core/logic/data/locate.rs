@@ -219,7 +219,7 @@ pub(crate) fn own_claim(catalog: &Catalog<'_>, name: &str, task: &Task) -> Optio
 }
 
 /// The claim of the task's service, or else the first one that its constraints let it follow.
-pub(super) fn followed_claim(catalog: &Catalog<'_>, name: &str, task: &Task) -> Option<Claim> {
+pub(crate) fn followed_claim(catalog: &Catalog<'_>, name: &str, task: &Task) -> Option<Claim> {
     own_claim(catalog, name, task)
         .or_else(|| find_claim(catalog, name, &|claim| allows(catalog, task, claim.node)))
 }

@@ -5,7 +5,7 @@
 //! reservations, so that it can be prepared in the meantime ([`handover`]).
 
 use super::transaction::{SlotKey, Slots, Transaction, creation_order, status};
-use super::{handover, moves, restart, update, volumes};
+use super::{handover, moves, restart, standby, update, volumes};
 use crate::base::id::{NodeId, TaskId};
 use crate::logic::data::image_volumes::keeps_image_volumes;
 use crate::logic::data::locate::{group_nodes, locate};
@@ -219,6 +219,7 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot: &SlotHints) -> bool {
     match placed {
         Ok(message) => {
             task.status = status(TaskState::Assigned, tx.now.wall, message);
+            standby::create_excluded(tx, &mut task);
             volumes::claim_for(tx, &task);
             tx.insert(task);
             true

@@ -22,11 +22,12 @@
 //! extended lease may last. After a restart, a node starts no task on data with a standby until a
 //! leader has confirmed the claim.
 
-pub mod candidates;
+pub(crate) mod candidates;
 mod health;
 pub mod io;
 pub(crate) mod lease;
 pub(crate) mod plan;
+pub mod request;
 mod rounds;
 mod tracker;
 

@@ -7,18 +7,16 @@ mod warnings;
 use crate::base::collections::{BTreeMap, BTreeSet};
 
 pub use self::warnings::{copy_choice_warning, start_first_warning, unclaimed_bind_warning};
-use super::data::{local_data, named_mounts, sample_task};
+use super::data::locate::followed_claim;
+use super::data::{Catalog, local_data, named_mounts, sample_task, slots_for};
 use super::manager::io::View;
 use super::template::{self, Context};
 use crate::base::id::NodeId;
 use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{LABEL_PINNED_NODE, parse_volume_name, path_volume_name};
-use crate::model::node::NodeDescription;
+use crate::model::local_data::{LABEL_PINNED_NODE, parse_volume_name};
+use crate::model::node::Node;
 use crate::model::service::{Mount, Service, ServiceSpec};
 use crate::model::task::Task;
-
-/// Stands for any slot in an expanded name. No real slot has this number.
-const ANY_SLOT: u64 = u64::MAX;
 
 /// One node's copy of a named volume, or a claimed bind source.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,39 +33,25 @@ pub struct VolumeCopy {
     pub services: BTreeSet<String>,
 }
 
-/// The volume names that one mount can have on one node: the text around each slot number.
-struct NamePattern(Vec<String>);
-
-impl NamePattern {
-    fn matches(&self, name: &str) -> bool {
-        let [first, rest @ ..] = self.0.as_slice() else { return false };
-        if rest.is_empty() {
-            return first == name;
-        }
-        let literal_bytes: usize = self.0.iter().map(String::len).sum();
-        let slot_bytes = name.len().saturating_sub(literal_bytes) / rest.len();
-        let slot = name.get(first.len()..first.len() + slot_bytes);
-        slot.is_some_and(|slot| slot.parse::<u64>().is_ok() && self.0.join(slot) == name)
-    }
-}
-
-/// The names that any present or future task with this spec mounts on a node. A name that contains
-/// a task id matches nothing, because no later task mounts it.
-fn patterns(view: &View, service: &Service, spec: &ServiceSpec, node: NodeId) -> Vec<NamePattern> {
-    if named_mounts(&spec.task).next().is_none() {
-        return Vec::new();
-    }
-    let sample = sample_task(service, if spec.mode.is_global() { 0 } else { ANY_SLOT });
-    let task = Task { node: Some(node), service_labels: spec.labels.clone(), ..sample };
-    let unknown = NodeDescription::default();
-    let found = view.nodes.iter().find(|(other, _)| other.id == node);
-    let description = found.map_or(&unknown, |(node, _)| &node.description);
-    let context = Context { task: &task, node, description };
-    let any_slot = ANY_SLOT.to_string();
-    named_mounts(&spec.task)
-        .filter_map(|mount| template::expand(mount.name, Some(&context)).ok())
-        .map(|name| NamePattern(name.split(&any_slot).map(str::to_owned).collect()))
-        .collect()
+/// Whether a present or future task with this spec mounts a volume on a node. `image_path` is the
+/// path that the volume keeps, if any. A name that contains a task id matches nothing.
+fn may_mount(
+    service: &Service,
+    spec: &ServiceSpec,
+    node: &Node,
+    name: &str,
+    image_path: &str,
+) -> bool {
+    let is_expansion = |slot: u64| {
+        let sample = sample_task(service, if spec.mode.is_global() { 0 } else { slot });
+        let task = Task { node: Some(node.id), service_labels: spec.labels.clone(), ..sample };
+        let context = Context { task: &task, node: node.id, description: &node.description };
+        named_mounts(&spec.task)
+            .any(|it| template::expand(it.name, Some(&context)).is_ok_and(|it| it == name))
+    };
+    named_mounts(&spec.task).any(|mount| mount.name == name)
+        || parse_volume_name(name, spec.name.as_str()).is_some_and(|it| it.0 == image_path)
+        || slots_for(spec, name).into_iter().any(is_expansion)
 }
 
 /// The path that a volume keeps because an image declares it as `VOLUME`, or an empty string.
@@ -88,26 +72,17 @@ pub fn image_path(view: &View, name: &str) -> String {
     paths.find(|path| !path.is_empty()).cloned().or_else(derived).unwrap_or_default()
 }
 
-/// Whether a volume keeps the image's `path` for a slot of the service.
-fn is_image_volume_of(service: &str, name: &str, path: &str) -> bool {
-    let slot = || name.strip_prefix(&path_volume_name(service, path, ""));
-    !path.is_empty() && slot().is_some_and(|slot| slot.parse::<u64>().is_ok())
-}
-
 /// Those of a node's volumes that the current or the previous spec of a service mounts, in any slot,
 /// or that keep a path of a service's image.
 #[must_use]
 pub fn referenced(view: &View, node: NodeId, mut names: BTreeSet<String>) -> BTreeSet<String> {
-    let mut all = Vec::new();
-    for service in &view.services {
-        for spec in [&service.spec].into_iter().chain(service.previous_spec.as_deref()) {
-            all.extend(patterns(view, service, spec, node));
-        }
-    }
+    let Some((node, _)) = view.nodes.iter().find(|(it, _)| it.id == node) else { return names };
     names.retain(|name| {
         let path = image_path(view, name);
-        all.iter().any(|pattern| pattern.matches(name))
-            || view.services.iter().any(|it| is_image_volume_of(it.spec.name.as_str(), name, &path))
+        view.services.iter().any(|service| {
+            let mut specs = [&service.spec].into_iter().chain(service.previous_spec.as_deref());
+            specs.any(|spec| may_mount(service, spec, node, name, &path))
+        })
     });
     names
 }
@@ -124,21 +99,14 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
         services: BTreeSet::new(),
     };
     for (node, _) in &view.nodes {
-        let mounts = |service: &Service| patterns(view, service, &service.spec, node.id);
-        let services: Vec<_> = view
-            .services
-            .iter()
-            .map(|service| (service.spec.name.as_str(), mounts(service)))
-            .collect();
         for volume in node.description.volumes.iter().flatten() {
-            let claims = view.volumes.get(&volume.name).map_or(&[][..], |record| &record.claims);
-            let users = services.iter().filter(|(service, patterns)| {
-                (patterns.iter().any(|pattern| pattern.matches(&volume.name))
-                    || is_image_volume_of(service, &volume.name, &volume.image_path))
-                    && claims.iter().all(|claim| claim.service != *service)
+            let record = view.volumes.get(&volume.name);
+            let users = view.services.iter().filter(|it| {
+                may_mount(it, &it.spec, node, &volume.name, &volume.image_path)
+                    && record.is_none_or(|record| record.claim_of(it.spec.name.as_str()).is_none())
             });
             let mut copy = unclaimed(&volume.name, node.id, &node.description.hostname);
-            copy.services.extend(users.map(|(service, _)| (*service).to_owned()));
+            copy.services.extend(users.map(|service| service.spec.name.to_string()));
             copies.insert((&volume.name, node.id), copy);
         }
     }
@@ -161,34 +129,20 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
 /// that pins it and is not moving away.
 #[must_use]
 pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
-    let mut pinned = BTreeSet::new();
-    for task in view.tasks.iter().filter(|task| task.should_run()) {
-        let Some(service) = view.services.iter().find(|service| service.id == task.service) else {
-            continue;
-        };
-        let service_name = service.spec.name.as_str();
-        if service.spec.labels.get(LABEL_PINNED_NODE) == Some(&node.to_string()) {
-            let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
-            let paths = paths.filter(|path| task.is_active() && may_hold_data(path));
-            pinned.extend(paths.map(|path| (service_name.to_owned(), path)));
-        }
-        for name in local_data(&service.spec, task).into_iter().map(|data| data.name) {
-            let is_moving = view.volume_moves.iter().any(|it| it.from == node && it.locks(&name));
-            let Some(record) = view.volumes.get(&name).filter(|_| !is_moving) else { continue };
-            let is_pinned = match record.claims.iter().find(|claim| claim.service == service_name) {
-                Some(existing) => existing.node == node,
-                // The service follows the claim of another one, unless its constraints forbid that.
-                None => {
-                    task.node.is_none_or(|existing| existing == node)
-                        && record.claims.iter().any(|claim| claim.node == node)
-                }
-            };
-            if is_pinned && !task.status.state.is_terminal() {
-                pinned.insert((service_name.to_owned(), name));
-            }
-        }
-    }
-    pinned
+    let of_task = |catalog: &Catalog<'_>, task: &Task| {
+        let spec = &catalog.store.service(task.service).filter(|_| task.is_active())?.spec;
+        let has_pin = spec.labels.get(LABEL_PINNED_NODE) == Some(&node.to_string());
+        let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
+        let claimed = local_data(spec, task).into_iter().map(|data| data.name).filter(|name| {
+            followed_claim(catalog, name, task).is_some_and(|claim| claim.node == node)
+                && catalog.move_of(name).is_none_or(|it| it.from != node)
+        });
+        let names = paths.filter(|path| has_pin && may_hold_data(path)).chain(claimed);
+        Some(Vec::from_iter(names.map(|name| (spec.name.to_string(), name))))
+    };
+    Catalog::with_view(view, |it| {
+        view.tasks.iter().filter_map(|task| of_task(it, task)).flatten().collect()
+    })
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** after a removal succeeds, no copy remains that a service would use.
 
-use super::{VolumeCopy, image_path, is_image_volume_of, patterns};
+use super::{VolumeCopy, image_path, may_mount};
 use crate::base::id::NodeId;
 use crate::logic::manager::io::View;
 
@@ -42,10 +42,9 @@ pub fn target(
             all.map(|(host, is_claimed)| command(host) + note(is_claimed)).collect();
         return Err(format!("several nodes have a copy: choose with {}", commands.join(" or ")));
     }
-    let path = image_path(view, name);
-    let user = view.services.iter().find(|it| {
-        patterns(view, it, &it.spec, *node).iter().any(|pattern| pattern.matches(name))
-            || is_image_volume_of(it.spec.name.as_str(), name, &path)
+    let (path, holder) = (image_path(view, name), view.nodes.iter().find(|it| it.0.id == *node));
+    let user = holder.and_then(|(holder, _)| {
+        view.services.iter().find(|it| may_mount(it, &it.spec, holder, name, &path))
     });
     if let Some(service) = user.map(|it| &it.spec.name) {
         return Err(format!(

@@ -1,15 +1,12 @@
 //! Warnings about the data of a service that is being created or updated.
 
-use std::sync::Arc;
-
 use super::image_path;
 use crate::base::collections::BTreeSet;
-use crate::logic::data::{exclusive_volume, named_mounts};
+use crate::logic::data::{NamedMount, exclusive_volume, named_mounts};
 use crate::logic::manager::io::View;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::DataLabels;
-use crate::model::node::Node;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec, UpdateOrder};
 use crate::model::volume::Claim;
@@ -65,13 +62,10 @@ pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
     }
     let (service, constraints) = (&spec.name, &spec.task.placement.constraints);
     let mut mounts = named_mounts(&spec.task).filter(|it| it.is_writable() && it.pins(spec.mode));
-    mounts.find_map(|mount| {
-        let name = mount.name;
+    mounts.find_map(|NamedMount { name, .. }| {
         let record = view.volumes.get(name).cloned().unwrap_or_default();
-        let has_copy = |node: &&Arc<Node>| {
-            !record.released.contains(&node.id) && node.volume(name).is_some_and(|it| it.local)
-        };
-        let nodes: Vec<_> = view.nodes.iter().map(|(node, _)| node).filter(has_copy).collect();
+        let mut nodes = Vec::from_iter(view.nodes.iter().map(|(node, _)| node));
+        nodes.retain(|it| !record.is_released(it.id) && it.volume(name).is_some_and(|it| it.local));
         let first = nodes.first()?.display_name();
         let hosts = nodes.iter().map(|node| node.display_name()).collect::<Vec<_>>().join(", ");
         if constraints.is_empty() && record.claims.is_empty() && nodes.len() > 1 {

@@ -3,9 +3,6 @@
 //! Whether a path is claimed depends on the file, and on whether it is a socket, a device, on all
 //! nodes or on a network file system. A path that a service already claims is not examined again. A
 //! bind that overlaps a claimed one is claimed too, even if it is read-only.
-//!
-//! A relative bind to which no service writes data is configuration. The project folder has its
-//! original, and the deploy copies a newer version to the service's node.
 
 use super::Planner;
 use super::find::Found;
@@ -13,14 +10,13 @@ use super::place::Placement;
 use super::service::{Planned, Source};
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
-use crate::logic::data::writes_data_to;
 use crate::logic::restore::hold_reason;
 use crate::model::engine::deploy::DeployPlan;
 use crate::model::engine::volume::{BindClaim, KIND_DEVICE, KIND_SOCKET};
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::{DataLabels, overlaps};
 use crate::model::volume::{LABEL_PINNED, argument, is_bind};
-use crate::model::volume_copy::{BIND_LEVEL, LEVEL, Mismatch};
+use crate::model::volume_copy::{LEVEL, Mismatch};
 
 impl Planner<'_> {
     /// The host paths that each service claims, sorted.
@@ -69,33 +65,6 @@ impl Planner<'_> {
         !is_shared && statuses.iter().all(|it| ![KIND_SOCKET, KIND_DEVICE].contains(&&*it.kind))
     }
 
-    fn is_configuration(&self, path: &str) -> bool {
-        let writes = |it: &Planned<'_>| {
-            it.binds
-                .iter()
-                .any(|bind| overlaps(bind, path) && writes_data_to(&it.new.task.spec, bind))
-        };
-        let is_outside = |name: &str| self.services.iter().all(|it| it.new.name() != name);
-        let mut records =
-            self.catalog.records(path).into_iter().filter(|(inner, _)| overlaps(inner, path));
-        !self.services.iter().any(writes)
-            && !records.any(|(_, it)| {
-                it.is_written && it.claims.iter().any(|claim| is_outside(&claim.service))
-            })
-    }
-
-    /// Whether a new bind is configuration that the deploy can copy to any node.
-    pub(super) fn can_deliver(&self, Found { service, name, is_in_use, .. }: &Found<'_>) -> bool {
-        let has_version =
-            || (self.inspect)(name, true).get(&self.local).is_some_and(|it| it.version.is_some());
-        !is_in_use
-            && service.is_relative(name)
-            && self.has_content(name, self.local)
-            && self.is_configuration(name)
-            && self.catalog.has_level(BIND_LEVEL, &service.eligible)
-            && has_version()
-    }
-
     /// Claims the group's new binds on its node, and compares them with the other nodes' paths.
     pub(super) fn bring_binds(&self, placement: &Placement<'_>, plan: &mut DeployPlan) {
         let node =
@@ -126,37 +95,6 @@ impl Planner<'_> {
         }
     }
 
-    /// Compares the project's files with those on the service's node, and warns if edits have no effect.
-    fn needs_copy(&self, Found { service, name: path, .. }: &Found<'_>, node: NodeId) -> bool {
-        let (statuses, host) = ((self.inspect)(path, true), self.catalog.node_name(node));
-        let [here, there] = [self.local, node].map(|id| statuses.get(&id)?.version.as_ref());
-        let is_empty = statuses.get(&node).is_some_and(|it| !it.has_content);
-        let (cause, remedy) = match (here, there) {
-            (Some(here), Some(there)) if here.digest == there.digest => return false,
-            _ if !self.is_configuration(path) => (
-                "services can write to it",
-                "mount it read-only if it is configuration, or else rename the outdated files here",
-            ),
-            _ if !statuses.contains_key(&node) => {
-                ("that node does not respond", "deploy again later")
-            }
-            _ if !self.catalog.has_level(BIND_LEVEL, &[node]) => {
-                ("the cluster is not upgraded", "edit it there")
-            }
-            (Some(_), _) if is_empty => return true,
-            (Some(here), Some(there)) if here.modified > there.modified => return true,
-            (Some(_), Some(_)) => (
-                "that copy was changed later",
-                "to replace it, 'touch' the path here and deploy again",
-            ),
-            _ => ("it is too large to copy in a deploy", "edit it there"),
-        };
-        service.warn(&format!(
-            "the service uses {path} on {host}, and the files on this node have no effect, because {cause}: {remedy}"
-        ));
-        false
-    }
-
     fn check_new_bind(&self, found: &Found<'_>, node: Option<NodeId>, is_compared: bool) {
         let (Found { service, name: path, .. }, catalog) = (found, self.catalog);
         let mut content = self.nodes_with_content(path);
@@ -167,7 +105,14 @@ impl Planner<'_> {
             if catalog.record(path).copies.contains_key(&node)
                 && self.status(path, node).is_some_and(|it| !it.exists)
             {
-                service.refuse(&Mismatch::Missing.explain(path, &host));
+                let other = content.first().map(|it| catalog.node_name(*it)).map(|other| {
+                    format!(
+                        ". To use the files on {other}, run 'skep volume release --to {other} {}'",
+                        argument(path)
+                    )
+                });
+                service
+                    .refuse(&(Mismatch::Missing.explain(path, &host) + &other.unwrap_or_default()));
             } else if !is_compared
                 && content.iter().any(|other| *other != node)
                 && !self.can_deliver(found)
@@ -191,6 +136,14 @@ impl Planner<'_> {
         if !found.is_in_use && service.is_relative(path) && !service.admits(self.local) {
             service.warn(&format!(
                 "the constraints exclude this node, so the service mounts {path} of another node"
+            ));
+        } else if let Some(node) = node.filter(|_| found.nodes.is_empty())
+            && [self.local, node].map(|id| self.status(path, id).is_some_and(|it| it.exists))
+                == [true, false]
+        {
+            let host = catalog.node_name(node);
+            service.warn(&format!(
+                "{path} on this node stays empty, because the service has to run on {host}"
             ));
         }
     }

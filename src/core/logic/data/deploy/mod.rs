@@ -3,14 +3,17 @@
 //! The scheduler places the tasks. The plan declares each service's binds and group in labels,
 //! claims the binds whose node is known, and refuses changes that endanger data.
 //!
-//! [`service`] reads the mounts, [`find`] locates each volume and bind, [`place`] chooses each
-//! group's node, and [`binds`] brings the binds there. [`changes`], [`writers`] and [`mounts`] check
-//! the result. [`pins`] stands in for claims until the cluster supports them.
+//! [`service`] reads the mounts, and [`find`] locates each volume and bind. [`place`] and
+//! [`new_groups`] choose each group's node, and [`binds`] and [`configuration`] bring the binds there.
+//! [`changes`], [`writers`] and [`mounts`] check the result. [`pins`] stands in for claims until the
+//! cluster supports them.
 
 mod binds;
 mod changes;
+mod configuration;
 mod find;
 mod mounts;
+mod new_groups;
 mod pins;
 mod place;
 mod service;
@@ -35,6 +38,7 @@ pub type Statuses = BTreeMap<NodeId, DataStatus>;
 /// Asks the nodes about a name, and with `true` also for the version of its content.
 pub type Inspect<'a> = &'a dyn Fn(&str, bool) -> Statuses;
 
+#[expect(missing_debug_implementations, reason = "it holds a closure")]
 pub struct Planner<'a> {
     catalog: &'a Catalog<'a>,
     /// The node on which the user deploys.
@@ -47,12 +51,6 @@ pub struct Planner<'a> {
     context: DeployContext,
     services: Vec<Planned<'a>>,
     orphans: Vec<Definition<'a>>,
-}
-
-impl std::fmt::Debug for Planner<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Planner").finish_non_exhaustive()
-    }
 }
 
 impl<'a> Planner<'a> {

@@ -39,12 +39,17 @@ impl Swarm {
         swarm
     }
 
-    fn choose(&mut self, name: &str, node: u128) -> Result<(), String> {
+    pub(super) fn choose(&mut self, name: &str, node: u128) -> Result<(), String> {
         let (name, node) = (name.to_owned(), NodeId::new(node));
         self.execute(Command::ClaimData(ClaimCommand::Choose { name, node }))
     }
 
-    fn claim_bind(&mut self, path: &str, service: &str, node: u128) -> Result<(), String> {
+    pub(super) fn claim_bind(
+        &mut self,
+        path: &str,
+        service: &str,
+        node: u128,
+    ) -> Result<(), String> {
         let (path, service, node) = (path.to_owned(), service.to_owned(), Some(NodeId::new(node)));
         self.execute(Command::ClaimData(ClaimCommand::Bind { path, service, node }))
     }
@@ -73,7 +78,7 @@ impl Swarm {
     }
 }
 
-fn with_bind(spec: &mut ServiceSpec, source: &str) {
+pub(super) fn with_bind(spec: &mut ServiceSpec, source: &str) {
     let (source, propagation) = (source.to_owned(), Propagation::Rprivate);
     DataLabels { binds: vec![source.clone()], ..DataLabels::default() }.write(&mut spec.labels);
     let kind = MountKind::Bind { source, propagation, non_recursive: false };
@@ -138,11 +143,11 @@ fn a_move_leaves_no_data_of_a_removed_service_behind() {
     let mut swarm = Swarm::with_database_group();
     swarm.remove_service("db");
     let refused = swarm.start("data", 2).unwrap_err();
-    assert!(refused.contains("service db also needs \"/srv\" on pi1"), "{refused}");
+    assert!(refused.contains("moving \"/srv\" needs feature level 11"), "{refused}");
     swarm.choose("/srv", 2).unwrap();
     swarm.describe(1, vec![copy("data", 11, 1)], &[]);
     let refused = swarm.start("data", 2).unwrap_err();
-    assert!(refused.contains("service db also needs volume \"wal\": "), "{refused}");
+    assert!(refused.contains("volume \"wal\""), "{refused}");
     assert!(refused.contains("is no longer on pi1"), "{refused}");
     // The user removes the volume.
     swarm.describe(1, vec![copy("data", 11, 1)], &[12]);

@@ -16,6 +16,7 @@
 //! history LIMIT [stale|rebalance] (with a stale version; with rebalancing enabled)
 //! ```
 
+mod binds;
 mod boards;
 pub(super) mod bootstrap;
 mod delivery;

@@ -75,7 +75,10 @@ impl Swarm {
         removed: &[u64],
         feature_level: u32,
     ) {
+        let (binds, volumes) = volumes.into_iter().partition(|it| it.name.starts_with('/'));
         let description = NodeDescription {
+            binds,
+            devices: Vec::from_iter((id == 1).then(|| "/dev/stick".to_owned())),
             hostname: format!("pi{id}"),
             engine_version: "1".to_owned(),
             feature_level: Some(feature_level),

@@ -629,3 +629,40 @@ fn an_older_peer_never_receives_a_newer_format() {
     let describe = |node: Node| wire::encode_description(&node.description, 1).unwrap();
     assert_eq!(describe(level_2_node()), describe(sample::node()), "advisory fields are left out");
 }
+
+#[test]
+fn level_11_messages() {
+    let (mut golden, path) = (Golden::new(11), "/srv/db".to_owned());
+    let record =
+        Standby { excluded: vec![path.clone()], ..standby_record(standby::Phase::Copying) };
+    let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
+    golden.add("standby", &record, encode, |it| Standby::decode(it).map_err(CodecError::Wire));
+    let Standby { name, settings, excluded, .. } = record;
+    let excluded = Some(excluded);
+    golden.add_command(Command::Standby(StandbyCommand::Add {
+        name,
+        node: None,
+        settings,
+        excluded,
+    }));
+
+    let stamp = Stamp { id: 300, generation: 2 };
+    let claims = [(path.clone(), ClaimedCopy { stamp, superseded_by: Some(12), ..<_>::default() })];
+    let sent = Assignments { claims: Some(claims.into()), ..assignments(sample::task()) };
+    golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
+
+    let mut node = level_2_node();
+    node.description.binds = vec![NodeVolume { name: path, stamp, inode: 12, ..<_>::default() }];
+    let [entry, plain] =
+        [node, level_2_node()].map(|it| sample::entry(vec![Object::Node(Box::new(it)); 2]));
+    assert_eq!(codec::encode_entry(&entry, 10), codec::encode_entry(&plain, 10));
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+
+    let mut record = VolumeRecord::default();
+    record.set_written(true);
+    record.release(NodeId::new(2));
+    record.supersede(NodeId::new(2));
+    let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);
+    golden.add("volume", &record, encode, |it| VolumeRecord::decode(it).map_err(CodecError::Wire));
+    expect_file!["../../../../../tests/data/wire/messages-level-11.txt"].assert_eq(&golden.text);
+}

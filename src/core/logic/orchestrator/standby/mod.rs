@@ -21,6 +21,16 @@ pub(super) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {
     task.set_standby_lease(lease_for(tx, task));
 }
 
+/// Lets the first task after a promotion create the bind sources that the standby has left out.
+pub(super) fn create_excluded(tx: &Transaction<'_>, task: &mut Task) {
+    for mount in task.spec.container.mounts.iter_mut().filter(|it| it.driver_options.is_empty()) {
+        mount.create_source |= mount.host_path().zip(task.node).is_some_and(|(path, node)| {
+            tx.data.standbys().iter().any(|it| it.excludes(&path) && it.copied.holder == node)
+                && !tx.data.record(&path).copies.contains_key(&node)
+        });
+    }
+}
+
 /// Whether a task has to be replaced: for a promotion or a restore, or to change its lease, which
 /// its shim learns only at the start.
 pub(super) fn must_stop(tx: &Transaction<'_>, task: &Task) -> bool {

@@ -12,9 +12,7 @@ impl Outcome {
             ([only], Some((kind, text))) => only.starts_with(kind) && only.contains(text),
             (all, expected) => all.is_empty() && expected.is_none(),
         };
-        if !matches {
-            eprintln!("MISMATCH {case}: expected {expected:?}, found {:?}", self.messages);
-        }
+        assert!(matches, "{case}: expected {expected:?}, found {:?}", self.messages);
     }
 }
 
@@ -62,7 +60,7 @@ fn binds_are_claimed_where_their_data_is() {
     // A claim is `SERVICE@NODE`, and has no node if it is dropped.
     for (file, facts, claims, message) in [
         ("a ./x", "", "a@here", ""),
-        ("a ./x only:n2", "", "", "W the constraints exclude this node"),
+        ("a ./x only:n2", "", "a@n2", "W the constraints exclude this node"),
         ("a ./x", "content /p/x n3", "a@n3", ""),
         ("a /s", "", "", ""),
         ("a /s", "empty /s here, content /s n2", "a@n2", ""),
@@ -71,7 +69,12 @@ fn binds_are_claimed_where_their_data_is() {
         ("a /s", "down n3", "", "W cannot ask n3"),
         ("a /s", "runs n3 a /s, content /s here", "a@n3", "W has content on here"),
         ("a ./x", "runs n3 a ./x pin:n2", "a@n2", ""),
-        ("a ./x", "runs n2 a ./x listed:/p/x, claim /p/x n2 a, content /p/x here", "", ""),
+        (
+            "a ./x",
+            "runs n2 a ./x listed:/p/x, claim /p/x n2 a, content /p/x here",
+            "",
+            "W no effect",
+        ),
         ("b ./x", "runs n2 a ./x pin:n2, prune", "b@n2", ""),
         ("b /s", "runs n2 a /s listed:/s, claim /s n2 a, prune", "", ""),
         ("a /s only:n2, b /s only:n3", "content /s n2", "a@n2", "W no node suits them all"),
@@ -80,15 +83,18 @@ fn binds_are_claimed_where_their_data_is() {
         ("a v", "runs n2 a v, claim /s n2 a, content /s n2", "", ""),
         ("a v", "runs n2 a v, claim /s n2 a, down n2", "", ""),
         // The claims of removed services.
-        ("a ./x", "claim /p/x here a", "a@here", ""),
+        ("a ./x", "claim /p/x here a", "a@ a@here", ""),
         ("b ./x", "claim /p/x n2 a", "a@ b@here", ""),
-        ("a /s", "claim /s n2 a, empty /s n2", "a@", ""),
-        ("a /s", "claim /s n2 a, content /s n2, content /s here", "a@n2", "W has content on"),
-        ("a ./x", "claim /p/x n2 a, down n2", "", "W cannot ask n2"),
-        ("a ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "a@n2", "W has content"),
-        ("b ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "b@n2", "W has content"),
-        ("a /s", "claim /s gone a, content /s n3", "a@ a@n3", ""),
-        ("a /s", "claim /s old-n3 a, content /s n2, content /s n3", "a@ a@n3", "W has content"),
+        ("a /s", "claim /s n2 a, empty /s n2", "a@ a@n2", ""),
+        ("a /s", "claim /s n2 a, content /s n2, content /s here", "", "W has content on"),
+        ("a ./x", "claim /p/x n2 a, down n2", "", "W is on n2, which is down"),
+        ("a ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "", "W have no effect"),
+        ("b ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "", "W have no effect"),
+        ("a /s", "claim /s gone a, content /s n3", "", "W which was removed"),
+        ("a ./x", "used /p/x gone a, content /p/x here", "", "W which was removed"),
+        ("a ./x", "used /p/x n2 a, empty /p/x n2, content /p/x here", "", "W have no effect"),
+        ("a ./x", "used /p/x n2 a, empty /p/x n2", "a@ a@here", ""),
+        ("a /s", "claim /s old-n3 a, content /s n2, content /s n3", "", "W release --to n3 /s"),
     ] {
         let (outcome, case) = (deploy(file, facts), format!("{file} with {facts}"));
         let found = outcome
@@ -145,23 +151,25 @@ fn changes_that_endanger_data_are_refused() {
         (
             "a ./x",
             "runs gone a ./x pin:gone",
-            "E is on gone, which was removed: run 'skep service rm a'",
+            "E which was removed: remove any service that uses it",
         ),
         (
             "a ./x only:here",
             "runs n2 a ./x pin:n2",
             "E is on n2, which the constraints of a exclude",
         ),
-        ("a /s only:n3", "content /s n2", "E copy the files to n3, or create the path there"),
+        ("a /s only:n3", "content /s n2", "E copy the files to n3, and deploy again"),
         ("a /s only:n3", "content /s n2, empty /s n3", ""),
-        ("a ./x v", "claim v n2 a", "E run 'skep volume move v here' first, or deploy on n2"),
+        ("a ./x v", "claim v n2 a, content /p/x here", "E first run 'skep volume move v here'"),
+        ("a /s v", "claim v n2 a, empty /s here", "W /s on this node stays empty"),
+        ("a /s only:n3", "level 10, claim /s n2 a, content /s n2", "E copy the files to n3"),
         ("a v, b w, c v w", "claim v n2 a, claim w n3 b", "E run 'skep volume move v n3'"),
         ("a v only:n3", "runs n2 a v, claim v n2 a", "E exclude: run 'skep volume move v n3'"),
         ("b v only:n3", "runs n2 a v, claim v n2 a, copy v n3, prune", "E volume \"v\" is on n2"),
         ("a v only:n3", "copy v n2", "E 'skep volume rm --node n2 v'"),
         ("a v only:n3", "released v n2", ""),
         ("a v, b v:ro only:n3", "claim v n2 a", "E the constraints of b exclude"),
-        ("a v", "claim v n2 a, outdated", "W it may be older"),
+        ("a v", "claim v n2 a, outdated", "W may be older"),
         ("a v", "claim v gone a", "W so the service will wait"),
         ("a only:n3", image, "E volume \"a_data_1\" is on n2"),
         (
@@ -169,8 +177,8 @@ fn changes_that_endanger_data_are_refused() {
             "copy ext n2",
             "E volume ext is on n2, but the service must run on n3",
         ),
-        ("a /s", "runs gone a /s listed:/s, claim /s gone a", "E release --to NODE /s'"),
-        ("a /s", "runs old-n3 a /s listed:/s, claim /s old-n3 a", "E release --to n3 /s'"),
+        ("a /s", "runs gone a /s listed:/s, claim /s gone a", "W release --to NODE /s'"),
+        ("a /s", "runs old-n3 a /s listed:/s, claim /s old-n3 a", "W release --to n3 /s'"),
         // A second writer.
         ("b v", "runs n2 a v", "E service a is not in the file, but still writes to volume \"v\""),
         ("b /s/t", "runs n2 a /s", "E still writes to bind source \"/s/t\""),
@@ -220,7 +228,7 @@ fn changes_that_drop_claimed_data_are_reported() {
         (
             "a /s only:n3",
             "runs n2 a /s listed:/s, claim /s n2 a",
-            "E scale a to zero, copy the files to n3, and run 'skep volume release --to n3 /s'",
+            "E exclude: run 'skep volume move /s n3'",
         ),
         ("a w", "runs n2 a v, claim v n2 a, empty v n2", ""),
         ("a v:/other", volume, "W no longer has volume \"v\" at /mnt"),
@@ -285,8 +293,8 @@ fn a_deploy_does_not_guess_which_data_a_service_gets() {
         ("a v", "unmerged n2", "E volume \"v\" would start empty, but may be on n2"),
         ("a own replicas:2", "unmerged n2, claim a_mnt_1 n3 a", "E \"a_mnt_2\" would start empty"),
         ("a own replicas:2", "unmerged n2, claim a_mnt_1 n3 a, claim a_mnt_2 n3 a", ""),
-        ("a ./x", "unmerged n2", "E 'skep node rm n2'"),
-        ("a image:/d", "unmerged n2", "E the image's /d would start empty"),
+        ("a ./x", "unmerged n2", "E 'skep node rm 0000000000000000000000002'"),
+        ("a image:/d", "unmerged n2", "E \"a_d_1\" would start empty"),
         ("a v only:n3, b, c w, d /s", "unmerged n2, claim w n3 c, content /s n3", ""),
     ] {
         deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
@@ -383,8 +391,10 @@ fn a_service_with_data_in_an_image_volume_does_not_become_a_job() {
     }
     let removed = "image a_data_1 n2 a, content a_data_1 n2";
     deploy("a job compose", removed).assert_message("E mount 'a_data_1:/data'", removed);
-    let of_stack = "copy a_d_n2 n2, content a_d_n2 n2";
-    deploy("a a_d_1:/d job compose", of_stack).assert_message("E mount 'a_d_n2:/d'", of_stack);
+    let name = format!("a_d_{:025}", 2);
+    let of_stack = &format!("copy {name} n2, content {name} n2");
+    deploy("a a_d_1:/d job compose", of_stack)
+        .assert_message(&format!("E mount '{name}:/d'"), of_stack);
 }
 
 #[test]

@@ -1,0 +1,76 @@
+//! Keeps the configuration of a service current while it runs away from its project folder.
+//!
+//! A relative bind to which no service writes data is configuration. The project folder has its
+//! original, and the deploy copies a newer version to the service's node.
+
+use super::Planner;
+use super::find::Found;
+use super::service::Planned;
+use crate::base::id::NodeId;
+use crate::logic::data::writes_data_to;
+use crate::model::local_data::overlaps;
+use crate::model::volume_copy::BIND_LEVEL;
+
+impl Planner<'_> {
+    fn is_configuration(&self, path: &str) -> bool {
+        let writes = |it: &Planned<'_>| {
+            it.binds
+                .iter()
+                .any(|bind| overlaps(bind, path) && writes_data_to(&it.new.task.spec, bind))
+        };
+        let is_outside = |name: &str| self.services.iter().all(|it| it.new.name() != name);
+        let mut records =
+            self.catalog.records(path).into_iter().filter(|(inner, _)| overlaps(inner, path));
+        !self.services.iter().any(writes)
+            && !records.any(|(_, it)| {
+                it.is_written && it.claims.iter().any(|claim| is_outside(&claim.service))
+            })
+    }
+
+    /// Whether a new bind is configuration that the deploy can copy to any node.
+    pub(super) fn can_deliver(&self, Found { service, name, is_in_use, .. }: &Found<'_>) -> bool {
+        let has_version =
+            || (self.inspect)(name, true).get(&self.local).is_some_and(|it| it.version.is_some());
+        !is_in_use
+            && service.is_relative(name)
+            && self.has_content(name, self.local)
+            && self.is_configuration(name)
+            && self.catalog.has_level(BIND_LEVEL, &service.eligible)
+            && has_version()
+    }
+
+    /// Compares the project's files with those on the service's node, and warns if edits have no effect.
+    pub(super) fn needs_copy(
+        &self,
+        Found { service, name: path, .. }: &Found<'_>,
+        node: NodeId,
+    ) -> bool {
+        let (statuses, host) = ((self.inspect)(path, true), self.catalog.node_name(node));
+        let [here, there] = [self.local, node].map(|id| statuses.get(&id)?.version.as_ref());
+        let is_empty = statuses.get(&node).is_some_and(|it| !it.has_content);
+        let (cause, remedy) = match (here, there) {
+            (Some(here), Some(there)) if here.digest == there.digest => return false,
+            _ if !self.is_configuration(path) => (
+                "services can write to it",
+                "mount it read-only if it is configuration, or else rename the outdated files here",
+            ),
+            _ if !statuses.contains_key(&node) => {
+                ("that node does not respond", "deploy again later")
+            }
+            _ if !self.catalog.has_level(BIND_LEVEL, &[node]) => {
+                ("the cluster is not upgraded", "edit it there")
+            }
+            (Some(_), _) if is_empty => return true,
+            (Some(here), Some(there)) if here.modified > there.modified => return true,
+            (Some(_), Some(_)) => (
+                "that copy was changed later",
+                "to replace it, 'touch' the path here and deploy again",
+            ),
+            _ => ("it is too large to copy in a deploy", "edit it there"),
+        };
+        service.warn(&format!(
+            "the service uses {path} on {host}, and the files on this node have no effect, because {cause}: {remedy}"
+        ));
+        false
+    }
+}

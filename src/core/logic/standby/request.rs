@@ -1,0 +1,131 @@
+//! Decides what a standby leaves out, and checks the space for the rest.
+
+use super::candidates::{claimed_group, find};
+use crate::base::id::NodeId;
+use crate::base::units::bytes_size;
+use crate::logic::data::{Catalog, Group, named_mounts};
+use crate::model::engine::standby::StandbyRequest;
+use crate::model::engine::volume::DataStatus;
+use crate::model::local_data::contains;
+use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, Standby, StandbyCommand};
+use crate::model::volume::{argument, describe, is_bind};
+
+/// A new standby leaves out read-only data that is larger than this, unless the user includes it.
+const READ_ONLY_BYTES_MAX: u64 = 256 << 20;
+
+/// The command for a request: what the standby leaves out, and a node with room for the rest.
+/// `measure` asks a node about a name. What a node cannot measure counts as small enough.
+///
+/// # Errors
+/// If a path cannot be excluded, or if no node has room. The leader checks everything else.
+pub fn add_command(
+    catalog: &Catalog<'_>,
+    request: &StandbyRequest,
+    mut node: Option<NodeId>,
+    measure: &dyn Fn(NodeId, &str) -> Option<DataStatus>,
+) -> Result<StandbyCommand, String> {
+    let (name, settings) = (request.name.clone(), (&request.settings).into());
+    let Ok((holder, group)) = claimed_group(catalog, &name) else {
+        return Ok(StandbyCommand::Add { name, node, settings, excluded: None });
+    };
+    let existing = catalog.standbys().iter().find(|it| {
+        let is_named = node.is_none_or(|id| id == it.node || id == it.copied.holder);
+        is_named && it.covers(&name) && catalog.store.node(it.node).is_some()
+    });
+    let excluding =
+        catalog.standbys().iter().find(|it| it.excludes(&name) && it.phase != Phase::Removing);
+    if let Some(other) =
+        excluding.filter(|_| existing.is_none()).and_then(|it| it.copied.data.first())
+    {
+        return Err(format!(
+            "the standby of its group leaves it out: run 'skep volume standby add --include {} {}'",
+            argument(&name),
+            argument(other)
+        ));
+    }
+    let old = existing.map(|it| it.excluded.clone()).unwrap_or_default();
+    let mut excluded = exclusions(&group, request, &old)?;
+    let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));
+    let is_wanted = |root: &String| contains(root, &name) || request.include.contains(root);
+    let labels = group.services().flat_map(|service| &service.spec.labels);
+    let in_file =
+        Vec::from_iter(labels.filter(|it| it.0.starts_with(LABEL_EXCLUDE)).map(|it| it.1));
+    let mut added = group.roots();
+    added.retain(|root| !excluded.contains(root));
+    excluded.extend(
+        added.extract_if(.., |it| can_exclude && in_file.contains(&&*it) && !is_wanted(it)),
+    );
+    added.retain(|root| existing.is_none_or(|it| !it.covers(root)));
+    for root in added {
+        let size = measure(holder, &root).and_then(|it| it.size).unwrap_or_default();
+        let is_large = size.bytes > READ_ONLY_BYTES_MAX || size.is_partial;
+        if is_large && can_exclude && !is_wanted(&root) && is_read_only(catalog, &group, &root) {
+            excluded.push(root);
+        } else {
+            needed = needed.saturating_add(size.bytes);
+        }
+    }
+    let new = || find(catalog, &name, node, &excluded).unwrap_or_default();
+    let candidates = existing.map_or_else(new, |it| vec![it.clone()]);
+    let shortage =
+        |Standby { node, .. }: &Standby| {
+            let is_known = needed > 0 && catalog.has_level(EXCLUSION_LEVEL, &[*node]);
+            let space = is_known.then(|| measure(*node, &name)).flatten()?.standby_space;
+            (space < needed).then(|| format!(
+            "the copy needs {}, but {} has only {} of space: free some, or leave data out with \
+             --exclude or 'x-skep: {{standby: false}}'",
+            bytes_size(needed),
+            catalog.node_name(*node),
+            bytes_size(space)
+        ))
+        };
+    if let Some(refusal) = candidates.first().and_then(shortage) {
+        node = Some(candidates[1..].iter().find(|it| shortage(it).is_none()).ok_or(refusal)?.node);
+    }
+    Ok(StandbyCommand::Add {
+        name,
+        node,
+        settings,
+        excluded: Some(excluded).filter(|it| *it != old),
+    })
+}
+
+/// The earlier exclusions, with the changes that the user asks for.
+fn exclusions(
+    group: &Group<'_>,
+    request: &StandbyRequest,
+    old: &[String],
+) -> Result<Vec<String>, String> {
+    let (roots, StandbyRequest { name, exclude, include, .. }) = (group.roots(), request);
+    if let Some(other) =
+        exclude.iter().chain(include).find(|it| !roots.contains(it) && !old.contains(it))
+    {
+        return Err(format!(
+            "{} is not a separate mount of its group: name one of {roots:?}",
+            describe(other)
+        ));
+    }
+    if let Some(both) = exclude.iter().find(|it| contains(it, name) || include.contains(it)) {
+        return Err(format!("{} cannot be both copied and excluded", describe(both)));
+    }
+    let all = old.iter().chain(exclude.iter().filter(|it| !old.contains(it)));
+    Ok(all.filter(|it| !include.contains(it)).cloned().collect())
+}
+
+/// Whether no service writes to the data, also among those that were removed.
+fn is_read_only(catalog: &Catalog<'_>, group: &Group<'_>, root: &str) -> bool {
+    let mut tasks = group.members.iter().map(|member| &member.task);
+    if !is_bind(root) {
+        return catalog.record(root).claims.is_empty()
+            && !tasks.any(|task| {
+                named_mounts(&task.spec).any(|it| it.is_writable() && it.name_for(task) == root)
+            });
+    }
+    let written = tasks.flat_map(|task| &task.spec.container.mounts).filter(|it| !it.read_only);
+    // A record from before the upgrade does not say whether its removed service wrote.
+    let record = catalog.record(root);
+    !written.filter_map(|mount| mount.host_path()).any(|path| contains(root, &path))
+        && !catalog.records(root).iter().any(|(path, it)| it.is_written && contains(root, path))
+        && (record.generation > 0
+            || record.claims.iter().all(|it| catalog.service(&it.service).is_some()))
+}
