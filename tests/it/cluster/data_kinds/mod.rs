@@ -45,6 +45,7 @@ table! {
     export_and_import: 2,
     promotion: 2,
     restore_of_deleted_data: 2,
+    promotion_of_deleted_data: 2,
     loss_of_the_promoted_node: 2,
     dead_node_without_a_standby: 3,
     data_deleted_under_a_stopped_service: 2,

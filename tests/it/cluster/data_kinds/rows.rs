@@ -129,12 +129,30 @@ pub(super) fn promotion(site: &mut Site) {
 
 pub(super) fn restore_of_deleted_data(site: &mut Site) {
     site.run_for_all(&format!("{ADD_STANDBY} --interval 1h"));
-    KINDS.iter().for_each(|kind| fs::remove_dir_all(site.path(PI1, kind.name)).unwrap());
+    site.run_for_all("compose exec -T SERVICE busybox rm /data/rows");
+    binds().for_each(|kind| fs::remove_dir(site.path(PI1, kind.name)).unwrap());
     for data in KINDS.iter().map(Kind::argument) {
         let points = site.run(&format!("volume history -q {data}")).out;
         site.run(&format!("volume restore --at {} {data}", points.lines().next().unwrap()));
     }
     site.assert_all_serve(PI1, "first");
+}
+
+/// A volume loses its identity with its directory, so only a promotion brings it back.
+pub(super) fn promotion_of_deleted_data(site: &mut Site) {
+    site.run_for_all(&format!("{ADD_STANDBY} --interval 1h"));
+    site.run("compose stop");
+    delete_all(site, PI1);
+    site.fails("compose start");
+    for kind in &KINDS {
+        let promote = match kind.is_bind() {
+            // The node reports a missing path, and recommends an import.
+            true => format!("volume promote {}", kind.argument()),
+            false => site.task_remedy(kind, "volume promote"),
+        };
+        site.run(&format!("{promote} --force"));
+    }
+    site.assert_all_serve(PI2, "first");
 }
 
 pub(super) fn loss_of_the_promoted_node(site: &mut Site) {
