@@ -28,7 +28,7 @@ pub const ERROR_BYTES_MAX: usize = 1 << 10;
 
 /// A move's id is the log index with the epoch above it, because a recovered cluster may continue
 /// from an older index. After a restore the epoch is a Unix time, which needs 32 bits.
-pub(crate) const EPOCH_SHIFT: u32 = 32;
+pub const EPOCH_SHIFT: u32 = 32;
 
 const RECORD_BYTES_MAX: usize = 64 << 10;
 const VERSION: u16 = 1;

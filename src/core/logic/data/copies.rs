@@ -39,6 +39,13 @@ impl Catalog<'_> {
         self.edit(name).observe_generation(highest.unwrap_or(0));
     }
 
+    /// Records that the user has chosen the claimed copy in the entry with this index.
+    pub(crate) fn record_choice(&mut self, name: &str, index: u64) {
+        if self.has_level(BIND_LEVEL, &[]) {
+            self.edit(name).set_chosen_at(index);
+        }
+    }
+
     /// Why no task may use the claimed copy on a node, with the remedy.
     pub(crate) fn problem(&self, name: &str, id: NodeId) -> Option<String> {
         let (node, nodes) = (self.store.node(id)?, self.store.nodes().map(AsRef::as_ref));

@@ -46,6 +46,9 @@ pub struct RecordFields {
     /// The released nodes that have to set their copy of this bind source aside.
     #[serde(with = "Since::<11>")]
     pub superseded: BTreeSet<NodeId>,
+    /// The log index at which the user last chose a copy, or 0. A merge does not undo that choice.
+    #[serde(with = "Since::<11>")]
+    pub chosen_at: u64,
 }
 
 impl Deref for VolumeRecord {
@@ -166,6 +169,10 @@ impl VolumeRecord {
         self.0.lost_generation = self.lost_generation.max(generation);
     }
 
+    pub const fn set_chosen_at(&mut self, index: u64) {
+        self.0.chosen_at = index;
+    }
+
     pub const fn set_written(&mut self, is_written: bool) {
         self.0.is_written = is_written;
     }
@@ -194,7 +201,7 @@ impl VolumeRecord {
     /// which must not outrank new data of that name. A first generation cannot, so it is forgotten
     /// if the user has just removed the data.
     pub fn forget_data(&mut self, was_removed: bool) {
-        (self.0.image_path, self.0.is_written) = (String::new(), false);
+        (self.0.image_path, self.0.is_written, self.0.chosen_at) = (String::new(), false, 0);
         if was_removed && self.generation == 1 {
             (self.0.generation, self.0.lost_generation) = (0, 0);
         }

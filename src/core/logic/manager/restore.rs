@@ -126,7 +126,9 @@ impl Manager {
             // The store is newer than this node, which may still run tasks that were removed.
             node.state = None;
         }
-        let objects = restore::merge(&self.leader.planned, &node, self.log_level(), now.wall);
+        let inherited = self.leader.inherited_fence.index;
+        let objects =
+            restore::merge(&self.leader.planned, &node, inherited, self.log_level(), now.wall);
         if !self.write_internal(now, objects.into_iter().map(Change::Put).collect()) {
             return;
         }

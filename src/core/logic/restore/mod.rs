@@ -39,7 +39,7 @@ use crate::base::id::{NodeId, ResourceId};
 use crate::base::time::{Span, Wall};
 use crate::logic::codec::{self, CodecError};
 use crate::logic::data::VolumeRecord;
-use crate::logic::data::{copy_problem, local_data};
+use crate::logic::data::{Catalog, copy_problem, local_data};
 use crate::logic::mesh::MeshRecord;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::store::{INTERNAL_REQUEST, Store};
@@ -303,10 +303,10 @@ fn data_problems(store: &Store, service: &Service) -> BTreeSet<String> {
         match store.node(claim.node) {
             Some(node) => copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref)),
             None => Some(format!(
-                "{} is on {}, which was removed: once a node has the data, run 'skep volume release \
-                 --to NODE {name}'",
+                "{} is on {}, which was removed: {}",
                 volume::describe(&name),
-                claim.node_name
+                claim.node_name,
+                Catalog::new(store, None).relocation(&name, claim.node, None)
             )),
         }
     };

@@ -206,6 +206,9 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
     excluded.retain(|name| record.excludes(name) && !record.covers(name));
     tx.data.switch(&record.copied.data, from, to, Some(step));
     excluded.iter().for_each(|name| tx.data.edit(name).transfer(from, to, &host));
+    if record.phase == Phase::Stopping(Goal::Promotion) {
+        record.copied.data.iter().for_each(|name| tx.data.record_choice(name, tx.index));
+    }
     // Two groups that have merged may each have had a standby on this node.
     let is_twin =
         |it: &&Standby| it.id != record.id && it.node == to && it.copied.data == record.copied.data;

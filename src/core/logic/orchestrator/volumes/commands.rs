@@ -61,6 +61,9 @@ pub(crate) fn release(
         ));
     }
     nodes.iter().for_each(|node| record.release(*node));
+    if record.claims.is_empty() {
+        record.set_chosen_at(0);
+    }
     record.reinstate(|node| !claimed.is_empty() && candidates.contains(&node));
     finish(tx, name, record, &nodes);
     Ok(())
@@ -138,6 +141,7 @@ fn choose(
     }
     let source = tx.data.move_of(name).map(|it| it.from).filter(|it| nodes.contains(it));
     finish(tx, name, record, &nodes);
+    tx.data.record_choice(name, tx.index);
     // An aborted move returns to its source, which the user has not chosen either.
     if let Some(source) = source.filter(|it| tx.store.node(*it).is_some()) {
         tx.data.edit(name).release(source);

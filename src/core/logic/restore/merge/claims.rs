@@ -1,9 +1,12 @@
 //! Brings the claims of an older store in line with the data that a surviving node uses.
 //!
 //! No copy is removed. A returning copy that is newer than the claimed one takes the claim. Its
-//! service is held if the user had chosen the other copy or a task ran on it, and such a task
+//! service is held if the user had released it or a task ran on the other copy, and such a task
 //! stops. If another service has claimed the returning copy, each service keeps its own, and a new
 //! service uses the one that was claimed first.
+//!
+//! A copy that the user has chosen since the store went back keeps the claim, and the hold names the
+//! returning one. If the choice may also be older than that, tasks wait until the user repeats it.
 
 use std::sync::Arc;
 
@@ -15,7 +18,7 @@ use crate::logic::restore::volume_object;
 use crate::model::name::Name;
 use crate::model::node::Node;
 use crate::model::object::Object;
-use crate::model::service::ServiceSpec;
+use crate::model::service::{Service, ServiceSpec};
 use crate::model::status::{Hold, Wait};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume::{self, Claim, is_bind};
@@ -38,8 +41,38 @@ impl Merge {
                 record.reinstate(|id| id == node.id);
                 self.given_up.insert(name.clone());
             }
+            if self.is_chosen_elsewhere(&record, node.id) {
+                self.keep_choice(&name, &mut record, node);
+            }
             self.put_volume(&name, &record);
         }
+    }
+
+    /// Whether the user may have chosen another node's copy since the store went back.
+    pub(super) fn is_chosen_elsewhere(&self, record: &VolumeRecord, node: NodeId) -> bool {
+        record.chosen_at >= self.shared_before
+            && !record.claims.is_empty()
+            && !record.is_claimed_on(node)
+    }
+
+    /// Reports the node's newer copy, and lets the chosen one outrank it.
+    fn keep_choice(&mut self, name: &str, record: &mut VolumeRecord, node: &Node) {
+        for claim in &record.claims {
+            if let Some(service) = self.claiming_service(claim).map(|it| it.id) {
+                self.set_hold(service, Some(newer_than_chosen(name, node, &claim.node_name)));
+            }
+        }
+        if record.chosen_at >= self.own_from {
+            record.release(node.id);
+            record.observe_generation(stamp_on(node, name).generation);
+            for (holder, copy) in record.copies.clone() {
+                record.issue_generation(holder, copy.stamp);
+            }
+        }
+    }
+
+    pub(super) fn claiming_service(&self, claim: &Claim) -> Option<&Arc<Service>> {
+        self.store.service_named(&Name::new(&claim.service).ok()?)
     }
 
     /// Points the claims at the node on which a newer task uses the data. A move or a release changes
@@ -51,7 +84,9 @@ impl Merge {
             let Some(claim) = self.superseded_claim(&record, task, node.id, stamp) else {
                 continue;
             };
-            if self.was_taken_over(&name, node, claim.node) {
+            if self.is_chosen_elsewhere(&record, node.id)
+                || self.was_taken_over(&name, node, claim.node)
+            {
                 continue;
             }
             let is_own = claim.service == task.service_name.as_str();
@@ -72,8 +107,7 @@ impl Merge {
                 continue;
             }
             if self.given_up.contains(&name) {
-                let reason = format!("{data} is newer on {host} than the chosen copy on {other}");
-                self.set_hold(task.service, Some(Hold::TwoCopies(reason)));
+                self.set_hold(task.service, Some(newer_than_chosen(&name, node, &other)));
             }
             let reason =
                 format!("{data} is on {host}, but an older copy on {other} was in use too");
@@ -122,6 +156,7 @@ impl Merge {
                 self.followed_claim(&record, &task, |_| true).filter(|_| !is_claimed)
             {
                 let is_old = is_given_up(&record, claim, stamp)
+                    || self.is_chosen_elsewhere(&record, node.id)
                     || self.was_taken_over(&name, node, claim.node);
                 if !is_remote && (is_awaited || is_old) {
                     self.stop_task(task.id);
@@ -223,9 +258,7 @@ impl Merge {
             let removed = &node.description.removed_copies;
             let is_lost =
                 record.copies.get(&node.id).is_some_and(|it| !it.was_removed(None, removed));
-            let exists = |claim: &Claim| {
-                Name::new(&claim.service).is_ok_and(|it| self.store.service_named(&it).is_some())
-            };
+            let exists = |claim: &Claim| self.claiming_service(claim).is_some();
             record.drop_claims(|claim| had_data(claim) && !is_lost && !exists(claim));
             record.confirm(had_data);
             if record.claims.iter().any(had_data) {
@@ -244,6 +277,11 @@ impl Merge {
 
 pub(super) fn stamp_on(node: &Node, name: &str) -> Stamp {
     node.volume(name).map_or_else(Stamp::default, |it| it.stamp)
+}
+
+fn newer_than_chosen(name: &str, node: &Node, chosen: &str) -> Hold {
+    let (data, host) = (volume::describe(name), node.display_name());
+    Hold::TwoCopies(format!("{data} is newer on {host} than the chosen copy on {chosen}"))
 }
 
 fn generation_of(record: &VolumeRecord, claim: &Claim) -> u64 {

@@ -60,9 +60,15 @@ const STOPPED_MAX: usize = 64;
 const PENDING_MAX: usize = 1_024;
 
 /// Returns the objects to write, in order. The last is the record, which admits the node. Empty if
-/// the node needs no merge.
+/// the node needs no merge. `inherited` is the last index that this leader has not written.
 #[must_use]
-pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) -> Vec<Object> {
+pub(crate) fn merge(
+    store: &Store,
+    node: &ReturningNode,
+    inherited: u64,
+    level: u32,
+    now: Wall,
+) -> Vec<Object> {
     let record = super::read(store).filter(|_| super::needs_merge(store, node.id));
     let removed = removed_nodes(store);
     let Some(record) = record.filter(|_| !removed.contains(&node.id)) else { return Vec::new() };
@@ -71,6 +77,7 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
     let shared_before = absent.map_or(record.index, |fence| record.index.min(fence.index + 1));
     let mut merge = Merge {
         shared_before,
+        own_from: record.index.min(inherited.saturating_add(1)),
         store: store.clone(),
         objects: Vec::new(),
         given_up: BTreeSet::new(),
@@ -123,6 +130,8 @@ struct Merge {
     /// The lost history also had the entries before this index. The user may have written later ones
     /// after the store went back.
     shared_before: u64,
+    /// The entries from this index on were certainly written after the store went back.
+    own_from: u64,
     /// The feature level of the log.
     level: u32,
     now: Wall,

@@ -8,7 +8,6 @@ use super::claims::stamp_on;
 use crate::base::id::{NodeId, ResourceId};
 use crate::logic::restore::{hold_reason, resource_object};
 use crate::model::local_data::overlaps;
-use crate::model::name::Name;
 use crate::model::node::{Node, NodeDescription};
 use crate::model::object::Object;
 use crate::model::standby::{
@@ -127,12 +126,14 @@ impl Merge {
             } else {
                 stamp.generation > record.generation && stamp.generation >= record.lost_generation
             };
-            if !is_newer || record.is_claimed_on(holder) {
+            if !is_newer
+                || record.is_claimed_on(holder)
+                || self.is_chosen_elsewhere(&record, holder)
+            {
                 continue;
             }
             for claim in record.claims.iter().filter(|it| it.node == old) {
-                let service =
-                    Name::new(&claim.service).ok().and_then(|it| self.store.service_named(&it));
+                let service = self.claiming_service(claim);
                 if let Some(id) = service.filter(|it| hold_reason(it).is_none()).map(|it| it.id) {
                     self.set_hold(id, Some(Hold::TaskEnded));
                 }
@@ -140,7 +141,10 @@ impl Merge {
             record.transfer(old, holder, &host);
             record.release(old);
             record.require_copy(holder, stamp, stamp.generation);
-            if stamp.generation > 0 {
+            // Only the holder itself reports the inode number that reveals a shared file system.
+            if stamp.generation > 0
+                && node.iter().filter_map(|it| it.volume(&name)).any(|it| it.inode != 0)
+            {
                 record.supersede(old);
             }
             self.put_volume(&name, &record);

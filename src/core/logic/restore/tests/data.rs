@@ -56,9 +56,9 @@ fn the_status_lists_a_service_whose_data_was_on_a_removed_node() {
         let entry =
             Entry { request: INTERNAL_REQUEST, time: NOW, preconditions: Vec::new(), changes };
         store.apply(store.index() + 1, &entry);
-        let (waiting, remedy) = (status(&store).unwrap().waiting, format!("--to NODE {name}'"));
+        let (waiting, remedy) = (status(&store).unwrap().waiting, format!("{name}'"));
         assert!(
-            matches!(&waiting[..], [it] if it.starts_with("web: ") && it.ends_with(&remedy)),
+            matches!(&waiting[..], [it] if it.starts_with("web: ") && it.contains("volume release --to") && it.ends_with(&remedy)),
             "{waiting:?}"
         );
     }
@@ -84,5 +84,32 @@ fn a_service_stays_stopped_if_the_user_stopped_it_after_the_store_went_back() {
         detect_older_store(&mut store, index);
         reconnect(&mut store, 3, vec![writer(11, 3, "db")]);
         assert_eq!(store.service(WEB).unwrap().spec.stopped, is_later);
+    }
+}
+
+#[test]
+fn a_newer_copy_does_not_take_the_claim_from_one_that_the_user_has_chosen_since() {
+    for name in NAMES {
+        for (case, holder, must_choose) in
+            [("earlier", 3, false), ("later", 2, false), ("unknown", 2, true)]
+        {
+            let mut store = restored_with(name);
+            reconnect_with(&mut store, 2, vec![writer(10, 2, name)], Some(copy(name, 7, 2)));
+            let (mut record, index) = (store.volume(name), store.index());
+            record.set_chosen_at(if case == "earlier" { 1 } else { index + 1 });
+            let chosen = volume_object(&store, name, &record, None);
+            apply(&mut store, Vec::from_iter(chosen), NOW);
+            if case == "unknown" {
+                detect_older_store(&mut store, index);
+            }
+            reconnect_with(&mut store, 3, vec![writer(11, 3, name)], Some(copy(name, 8, 5)));
+            let mut tasks = store.tasks().filter(|it| it.is_active()).map(|it| it.node);
+            let holder = NodeId::new(holder);
+            assert_eq!((tasks.next(), tasks.next()), (Some(Some(holder)), None), "{name} {case}");
+            assert!(store.volume(name).is_claimed_on(holder), "{name} {case}");
+            assert!(matches!(hold(&store), Some(Hold::TwoCopies(_))), "{name} {case}");
+            let problem = Catalog::new(&store, None).problem(name, holder);
+            assert_eq!(problem.is_some(), must_choose, "{name} {case}: {problem:?}");
+        }
     }
 }

@@ -71,7 +71,7 @@ fn reconnect_with(store: &mut Store, id: u128, tasks: Vec<Task>, volume: Option<
         state: Some(LocalState { tasks, ..LocalState::default() }),
         fence: Fence::default(),
     };
-    let objects = merge(store, &node, FEATURE_LEVEL, NOW);
+    let objects = merge(store, &node, u64::MAX, FEATURE_LEVEL, NOW);
     apply(store, objects, NOW);
 }
 
@@ -518,7 +518,7 @@ fn report_copy(store: &mut Store, node: u128, id: u64, holder: u128, promotion: 
         state: Some(LocalState { standby_copies: vec![copy], ..LocalState::default() }),
         fence: Fence::default(),
     };
-    let objects = merge(store, &node, FEATURE_LEVEL, NOW);
+    let objects = merge(store, &node, u64::MAX, FEATURE_LEVEL, NOW);
     apply(store, objects, NOW);
 }
 
