@@ -93,10 +93,12 @@ fn parse_faults(text: &str) -> BTreeSet<usize> {
     numbers.map(|item| item.parse().expect("a number")).collect()
 }
 
-/// Fault plans that reach a rare exception to an invariant.
+/// Fault plans that reach a rare exception to an invariant, or a rare required event.
 const EXCEPTION_PLANS: &[&str] = &[
     // A disconnected worker restarts a task whose assignment a forced new cluster discards.
     "swarm_quorum_loss SEED=13000257",
+    // A standby fails over from a read-only disk.
+    "swarm_standbys SEED=6",
 ];
 
 /// The fault plans that `test` always replays. Their lines are `TEST SEED=n FAULTS=a,b`.

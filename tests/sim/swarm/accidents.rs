@@ -8,6 +8,7 @@ use skep::base::collections::BTreeMap;
 use skep::base::id::NodeId;
 use skep::base::time::{Span, Time};
 
+use super::data_user::VOLUMES;
 use super::runtime::SimRuntime;
 use super::stale_store::{Backup, StoreAccident};
 use super::{Event, World};
@@ -20,6 +21,16 @@ const TICK_INTERVAL: Span = Span::from_secs(1);
 /// The counters that a run of many seeds must raise.
 pub(crate) const REQUIRED_EVENTS: &[&str] = &[
     "renames",
+    "refused deploys",
+    "choices before a merge",
+    "starts on a bind",
+    "starts on an image volume",
+    "stale files at a bind's path",
+    "published moves of binds",
+    "binds set aside",
+    "ups after a down",
+    "relocations with a device",
+    "relocations with one platform",
     "published volume moves",
     "imports",
     "volumes removed",
@@ -81,6 +92,7 @@ impl World {
             }
             5 | 6 => self.lose_volume(machine),
             7 if is_worker => self.maybe_disconnect(machine, 60),
+            8 | 9 => VOLUMES.iter().for_each(|name| self.add_stale_files(machine, name)),
             _ => {}
         }
     }
@@ -123,7 +135,7 @@ impl World {
         self.power_off(machine);
         if self.has_only_identified_data(self.machines[machine].id) {
             trace!(self.now, "{machine} loses {name}");
-            self.machines[machine].runtime.volumes.copies.remove(&name);
+            self.machines[machine].runtime.volumes.lose(&name);
             self.count("volumes lost");
             self.maybe_disconnect(machine, 30);
         }

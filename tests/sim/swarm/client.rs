@@ -94,6 +94,7 @@ impl World {
     pub(super) fn discard_responses(&mut self, retained: u64, old: &ReferenceState) {
         let lost = self.responses.discard_after(retained, old);
         count(&mut self.counts, "acknowledged writes discarded", lost);
+        self.script.clear();
         for client in &mut self.clients {
             client.discard_after(retained);
         }
@@ -285,6 +286,7 @@ impl World {
             Err(error) => {
                 trace!(self.now, "client {client} is refused: {error}");
                 count(&mut self.counts, "refused commands", 1);
+                self.script.clear();
                 None
             }
         };
@@ -294,7 +296,11 @@ impl World {
             self.random_delay(millis)
         } else {
             self.clients[client].current = None;
-            let pause = if self.faults_enabled { self.clients[client].pause.0 / 1_000 } else { 20 };
+            let pause = if self.faults_enabled && self.script.is_empty() {
+                self.clients[client].pause.0 / 1_000
+            } else {
+                20
+            };
             self.random_delay(pause)
         };
         self.schedule(wait, Event::Client(client, timer_generation));

@@ -19,7 +19,7 @@
 //! - A store that has lost changes of the volume's claims, until [`STOP_BOUND`] after it has merged
 //!   the node with the current data. If no node has that data with its generation, the store has
 //!   nothing to learn from, and the next task decides which copy is current. A merge may return to
-//!   that data even if the user has chosen another copy since, but must hold its services.
+//!   that data unless the user has chosen a copy since, and must then hold its services.
 
 use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, RequestId, TaskId};
@@ -63,6 +63,8 @@ struct VolumeHistory {
     current: Option<Current>,
     /// The data that was current when the store went back, until the store has merged its node.
     lost: Option<Current>,
+    /// The user has chosen a claimed copy since the store went back.
+    is_chosen: bool,
     exemptions: BTreeMap<NodeId, Exemption>,
     /// When a release was last committed.
     released_at: Time,
@@ -202,6 +204,15 @@ impl World {
                 .is_none_or(|it| self.data_history.volumes[name].is_older(it))
     }
 
+    /// Whether only this node has the current data.
+    pub(super) fn has_only_current_copy(&self, node: NodeId, name: &str) -> bool {
+        let Some(history) = self.data_history.volumes.get(name) else { return false };
+        let is_current =
+            |id: &NodeId| self.copy_on(*id, name).is_some_and(|it| !history.is_older(it));
+        history.node() == Some(node)
+            && self.machines.iter().map(|it| it.id).filter(is_current).eq([node])
+    }
+
     /// Whether a stale store may still be using an older copy of the volume.
     pub(super) fn awaits_merge(&self, name: &str) -> bool {
         let history = self.data_history.volumes.get(name);
@@ -294,6 +305,13 @@ impl World {
         for (name, chosen) in new.map(|(_, it)| it.clone()).collect::<Vec<_>>() {
             self.count(if chosen.is_some() { "releases with a choice" } else { "releases" });
             self.set_current(&name, chosen);
+            let is_chosen =
+                chosen.is_some_and(|node| self.reference.store.volume(&name).is_claimed_on(node));
+            self.history_of(&name).is_chosen =
+                is_chosen && self.reference.last.0 > self.reference.forked_at;
+            if is_chosen && !self.data_history.unmerged.is_empty() {
+                self.count("choices before a merge");
+            }
             // A copy that keeps its own claims also keeps its generation.
             let claims = self.reference.store.volume(&name).claims.clone();
             if claims.iter().all(|it| Some(it.node) == chosen || it.provisional.is_some()) {
@@ -411,7 +429,7 @@ impl World {
             let history = self.history_of(&name);
             let exemptions = nodes.iter().map(|node| (*node, Exemption { tasks: None, since }));
             (history.exemptions, history.is_in_doubt) = (exemptions.collect(), true);
-            history.lost.clone_from(&history.current);
+            (history.lost, history.is_chosen) = (history.current.clone(), false);
             if !self.is_identified(lost, &name) {
                 self.count("claims lost without a trace");
                 self.reference.unordered.insert(name.clone());
@@ -432,6 +450,10 @@ impl World {
             let is_intact =
                 both.is_some_and(|(it, copy)| copy.content.starts_with(&it.copy.content));
             if is_intact && self.reference.store.volume(&name).is_claimed_on(node) {
+                assert!(
+                    !self.history_of(&name).is_chosen,
+                    "invariant_a_merge_keeps_the_chosen_copy: {name} is on {node} again"
+                );
                 let services = self.services_on(&name);
                 assert!(
                     services.is_empty() || services.iter().any(|it| hold_reason(it).is_some()),

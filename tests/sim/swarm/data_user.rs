@@ -2,7 +2,7 @@
 //!
 //! The user renames, updates and scales the services, moves, imports, removes and releases their
 //! volumes, and follows the remedies that skep names. While a stale store has not merged all
-//! nodes, the user changes only services.
+//! nodes, the user only changes services and chooses among claimed copies.
 
 use std::sync::Arc;
 
@@ -14,12 +14,16 @@ use skep::model::volume::ClaimCommand;
 use skep::model::volume_move::{Phase, VolumeMove};
 
 use super::World;
+use super::deploys::Refused;
 use super::volume_disk::DataWrite;
-use super::volumes::{definition_of, mount, mounts, names_a_remedy, set_definition};
+use super::volumes::{
+    add_data, definition_of, image_owner, mounts, names_a_remedy, set_definition,
+};
 use super::workload::{spec, update};
 use crate::trace::trace;
 
-pub(super) const VOLUMES: [&str; 3] = ["data-0", "data-1", "data-2"];
+/// A named volume, an image volume, a relative bind and an absolute one.
+pub(super) const VOLUMES: [&str; 4] = ["data", "app_state_1", "/project/data", "/srv/data"];
 
 /// What the user has to do before a volume's service runs.
 #[derive(Clone)]
@@ -39,18 +43,20 @@ impl World {
         let name = self.pick(&VOLUMES)?;
         let service = self.services_on(name).pop();
         let (choice, may_change_data) = (self.rng.below(20), !self.awaits_merge(name));
-        let Some(service) = service else { return Some(self.create_database(name)) };
+        let Some(service) = service else { return self.create_database(name) };
         match choice {
             0..=3 => return self.remedy_command(name),
-            4 => return Some(Command::RemoveService { id: service.id }),
-            5 | 6 => return Some(self.redefine(&service, 1)),
-            7 => return Some(self.redefine(&service, 0)),
+            4 => return self.down(name),
+            5 | 6 => return self.redefine(name, &service, 1),
+            7 => return self.redefine(name, &service, 0),
             8 => return self.change_availability(),
             9..=11 if VOLUMES.iter().all(|it| !self.awaits_merge(it)) => {
                 return self.move_command();
             }
             12 if may_change_data => return Some(Command::ReleaseVolume(name.to_owned())),
-            13 | 14 if may_change_data => return self.choose_copy(name),
+            13 | 14 if may_change_data || !self.reference.store.volume(name).claims.is_empty() => {
+                return self.choose_copy(name);
+            }
             15..=17 if may_change_data => self.import_volume(name),
             18 if may_change_data => self.remove_volume(name),
             _ => {}
@@ -66,31 +72,49 @@ impl World {
         services
     }
 
-    /// Creates a service with a new name. If the volume had one before, that is a rename.
-    fn create_database(&mut self, name: &str) -> Command {
-        if !self.reference.store.volume(name).claims.is_empty() {
+    /// Deploys a service under its last name or a new one. An image volume depends on that name.
+    fn create_database(&mut self, name: &str) -> Option<Command> {
+        let (definition, mode) = (self.next_serial(), Mode::Replicated { replicas: 1 });
+        let last = self.reference.store.volume(name).claims.last().map(|it| it.service.clone());
+        let kept = image_owner(name).or(last.as_deref().filter(|_| self.rng.one_in(2)));
+        if last.is_some() && kept.is_none() {
             self.count("renames");
         }
-        let (definition, mode) = (self.next_serial(), Mode::Replicated { replicas: 1 });
+        let service = kept.map_or_else(|| format!("db{definition}"), str::to_owned);
         let image = if self.rng.one_in(6) { "stubborn" } else { "run" };
         // A published port gives the tasks addresses, which a stale store may lease again.
         let port = if self.rng.one_in(2) { 8_000 + definition as u16 } else { 0 };
-        let mut spec: ServiceSpec = spec(&format!("db{definition}"), image, mode, port);
-        spec.task.container.mounts = vec![mount(name.to_owned())];
+        let mut spec: ServiceSpec = spec(&service, image, mode, port);
+        add_data(&mut spec, name);
+        self.add_requirement(&mut spec.task, VOLUMES.iter().position(|it| *it == name)?);
         spec.update = Some(UpdateConfig { on_failure: FailureAction::Continue, ..<_>::default() });
         set_definition(&mut spec.task, definition);
-        Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
+        self.deploy(name, spec)
     }
 
-    fn redefine(&mut self, service: &Service, replicas: u64) -> Command {
+    fn redefine(&mut self, name: &str, service: &Service, replicas: u64) -> Option<Command> {
         if hold_reason(service).is_some() {
             self.count("held services updated");
         }
-        let definition = self.next_serial();
-        update(service, |spec| {
-            spec.mode = Mode::Replicated { replicas };
-            set_definition(&mut spec.task, definition);
-        })
+        let mut spec = ServiceSpec { mode: Mode::Replicated { replicas }, ..service.spec.clone() };
+        set_definition(&mut spec.task, self.next_serial());
+        if replicas == 0 {
+            Some(update(service, |old| *old = spec))
+        } else {
+            self.deploy(name, spec)
+        }
+    }
+
+    /// A refusal asks the user to choose a copy, or to wait for a node.
+    fn deploy(&mut self, name: &str, spec: ServiceSpec) -> Option<Command> {
+        self.up(vec![spec]).unwrap_or_else(|Refused| self.release_command(name))
+    }
+
+    fn release_command(&mut self, name: &str) -> Option<Command> {
+        if self.awaits_merge(name) {
+            return None;
+        }
+        self.choose_copy(name).or_else(|| Some(Command::ReleaseVolume(name.to_owned())))
     }
 
     /// Drains a node, or activates the one that is drained.
@@ -175,13 +199,10 @@ impl World {
 
     pub(super) fn remedy_command(&mut self, name: &str) -> Option<Command> {
         match self.remedy(name)? {
-            Remedy::Create => Some(self.create_database(name)),
+            Remedy::Create => self.create_database(name),
             Remedy::Remove(service) => Some(Command::RemoveService { id: service.id }),
-            Remedy::Update(service) => Some(self.redefine(&service, 1)),
-            Remedy::Release | Remedy::EndMove if self.awaits_merge(name) => None,
-            Remedy::Release | Remedy::EndMove => {
-                self.choose_copy(name).or_else(|| Some(Command::ReleaseVolume(name.to_owned())))
-            }
+            Remedy::Update(service) => self.redefine(name, &service, 1),
+            Remedy::Release | Remedy::EndMove => self.release_command(name),
         }
     }
 

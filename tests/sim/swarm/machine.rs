@@ -16,12 +16,14 @@ use skep::logic::security::trust::TrustRecord;
 use skep::logic::worker::Worker;
 use skep::logic::worker::io as wio;
 use skep::logic::worker::queue::WorkerQueue;
-use skep::model::node::{NodeDescription, Platform};
+use skep::model::node::NodeDescription;
 use skep::model::protocol::peer::ManagerAddress;
 use skep::model::protocol::route::RouteTable;
+use skep::model::volume::is_bind;
 use skep::model::volume_copy;
 
 use super::certificates::{Credentials, digests};
+use super::hardware::Hardware;
 use super::process::Process;
 use super::runtime::SimRuntime;
 use super::storage::Seal;
@@ -44,6 +46,7 @@ pub(super) struct Machine {
     pub disk: Disk,
     pub runtime: SimRuntime,
     pub clock: Clock,
+    pub hardware: Hardware,
     /// The host is powered on. Containers may run even without a daemon.
     pub powered_on: bool,
     /// Incarnation of the daemon process.
@@ -90,6 +93,7 @@ impl Machine {
             disk: Disk::new(fsync),
             runtime: SimRuntime::default(),
             clock: Clock::new(rng, Time(0)),
+            hardware: Hardware::Complete,
             powered_on: false,
             incarnation: 0,
             frozen_until: Time(0),
@@ -113,16 +117,18 @@ impl Machine {
     }
 
     pub(crate) fn description(&self) -> NodeDescription {
-        let platform =
-            Platform { os: "linux".to_owned(), arch: "arm64".to_owned(), variant: "v8".to_owned() };
         let report =
             (self.feature_level >= volume_copy::LEVEL).then(|| self.runtime.volumes.report());
-        let (volumes, removed_copies) = report.unzip();
+        let (copies, removed_copies) = report.unzip();
+        let (binds, volumes) =
+            copies.map(|all| all.into_iter().partition(|it| is_bind(&it.name))).unzip();
         NodeDescription {
             volumes,
+            binds: binds.unwrap_or_default(),
             removed_copies: removed_copies.unwrap_or_default(),
             hostname: format!("pi-{:?}", self.id.0.0),
-            platform,
+            platform: self.hardware.platform(),
+            devices: self.hardware.devices(),
             engine_version: "sim".to_owned(),
             nano_cpus: 4_000_000_000,
             memory_bytes: 4 << 30,
@@ -142,7 +148,7 @@ impl Machine {
         let clock_now = self.clock.now(now);
         self.process = Process::default();
         (self.process.is_running, self.process.initial_root) = (true, random_bytes(rng));
-        self.runtime.volumes.load_claims();
+        self.runtime.volumes.load_claims(((self.id.0.0 as u64) << 40) + now.0);
         let config = wio::Config {
             node: self.id,
             description: self.description(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod accidents;
 mod actions;
+mod binds;
 mod certificates;
 mod client;
 mod commands;
@@ -9,11 +10,13 @@ mod connections;
 mod convergence;
 mod data_history;
 mod data_user;
+mod deploys;
 mod discovery;
 mod events;
 pub(crate) mod fail_points;
 mod files;
 pub(crate) mod groups;
+mod hardware;
 pub(crate) mod jitter;
 mod joins;
 mod local_state;
@@ -37,6 +40,8 @@ mod volume_disk;
 mod volume_host;
 mod volumes;
 mod workload;
+
+use std::collections::VecDeque;
 
 use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, RequestId, TaskId};
@@ -194,6 +199,8 @@ pub(crate) struct World {
     fsync: Span,
     machines: Vec<Machine>,
     clients: Vec<Client>,
+    /// The remaining commands of a deploy.
+    script: VecDeque<mio::Command>,
     responses: ResponseHistory,
     /// The clients are in the phase of removing everything.
     removing: bool,
@@ -393,6 +400,7 @@ impl World {
             machines,
             clients,
             responses: ResponseHistory::default(),
+            script: VecDeque::new(),
             removing: false,
             healed_at: Time(0),
             reference: ReferenceState::default(),
@@ -428,6 +436,9 @@ impl World {
     fn start(&mut self) {
         for machine in 0..self.machines.len() {
             self.machines[machine].feature_level = self.feature_level();
+            if self.scenario.accidents || self.scenario.standbys {
+                self.machines[machine].hardware = hardware::Hardware::of_host(machine);
+            }
             let may_join_late = !(self.machines[machine].can_manage
                 || self.scenario.accidents
                 || self.scenario.standbys);
@@ -463,6 +474,7 @@ impl World {
         let end = self.now + CONVERGENCE_TIMEOUT;
         self.run_until(end, |world| {
             world.is_converged()
+                && world.old_binds_are_set_aside()
                 && world.certificates_match_roles()
                 && world.rotations_are_complete()
                 && world.managers_are_sealed()
@@ -470,6 +482,11 @@ impl World {
         });
         assert!(self.standbys_are_current(), "liveness_standbys_catch_up: {}", self.describe());
         assert!(self.is_converged(), "liveness_every_slot_runs: {}", self.describe());
+        assert!(
+            self.old_binds_are_set_aside(),
+            "liveness_old_binds_are_set_aside: {}",
+            self.describe()
+        );
         assert!(
             self.certificates_match_roles(),
             "liveness_certificates_match_roles: {}",

@@ -10,6 +10,7 @@ use skep::base::id::NodeId;
 use skep::logic::manager::io::Command;
 use skep::logic::node;
 use skep::logic::volume_moves::io::{Action, Failure, Input, Operation};
+use skep::model::volume::is_bind;
 use skep::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::{Event, MachineEvent, World};
@@ -153,6 +154,14 @@ impl World {
                 self.record_move(&current, !self.moves.resumed.contains(&current.id));
                 if self.scenario.standbys {
                     self.record_moved_group(&current);
+                }
+                self.invariant_a_group_can_run_on_its_new_node(
+                    &current.volumes,
+                    current.to,
+                    current.id,
+                );
+                if current.volumes.iter().any(|name| is_bind(name)) {
+                    self.count("published moves of binds");
                 }
                 self.count("published volume moves");
             }

@@ -3,6 +3,7 @@
 
 use skep::base::id::NodeId;
 use skep::logic::volume_moves::io::{Action, Failure, Operation};
+use skep::model::volume::is_bind;
 use skep::model::volume_copy::Stamp;
 use skep::model::volume_move::VolumeMove;
 
@@ -74,7 +75,7 @@ impl World {
     fn check_name_is_free(&self, target: usize, name: &str) -> Refusable {
         let runtime = &self.machines[target].runtime;
         let has_content = runtime.volumes.copies.get(name).is_some_and(|it| !it.content.is_empty());
-        if has_content || runtime.uses_volume(name) {
+        if (has_content && !is_bind(name)) || runtime.uses_volume(name) {
             return Err("a volume of that name already exists");
         }
         Ok(())
@@ -119,7 +120,7 @@ impl World {
         };
         self.check_name_is_free(target, name)?;
         let disk = &mut self.machines[target].runtime.volumes;
-        disk.copies.remove(name);
+        disk.discard(name);
         disk.get_or_create(name, Stamp::of_move(id, name).id).content = content;
         self.set_transfer_state(target, name, id, Transfer::Published);
         Ok(())
@@ -129,9 +130,9 @@ impl World {
         let state = self.transfer_state(source, name, id)?;
         let copies = &mut self.machines[source].runtime.volumes.copies;
         if state == Some(Transfer::Frozen) {
-            copies.remove(name);
+            copies.retain(|other, _| other != name || is_bind(name));
             self.set_transfer_state(source, name, id, Transfer::Removed);
-        } else if state != Some(Transfer::Removed) && copies.contains_key(name) {
+        } else if state != Some(Transfer::Removed) && copies.contains_key(name) && !is_bind(name) {
             return Err("the volume may have changed after it was copied");
         }
         Ok(())

@@ -1,11 +1,12 @@
-//! A simulated host's volumes: their stamps and content, the node's claims, and the state of moves.
+//! A simulated host's volumes and bind sources: their stamps and content, the claims, and moves.
 //! It calls `model::volume_copy` at the same points as `host::runtime::volume::claims`.
 
 use skep::base::collections::BTreeMap;
-use skep::model::volume::NodeVolume;
+use skep::model::volume::{NodeVolume, is_bind};
 use skep::model::volume_copy::{Claims, Mismatch, Stamp, record_removal};
 
 use super::standbys::hosts::{Replica, Restore};
+use super::volumes::{IMAGE_PATH, image_owner};
 
 /// What one container wrote to a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +20,7 @@ pub(crate) struct DataWrite {
 /// A host's copy of a volume.
 #[derive(Clone, Debug)]
 pub(crate) struct VolumeCopy {
+    /// The default for a host path without a stamp.
     pub stamp: Stamp,
     /// Oldest first. The production code never sees it.
     pub content: Vec<DataWrite>,
@@ -46,6 +48,9 @@ struct ClaimsFile {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeDisk {
     pub copies: BTreeMap<String, VolumeCopy>,
+    /// The stamps of bind sources whose files are gone.
+    missing_binds: BTreeMap<String, Stamp>,
+    last_bind_id: u64,
     /// With the ID of the move.
     pub transfers: BTreeMap<String, (u64, Transfer)>,
     /// Both by the name of the standby.
@@ -59,8 +64,9 @@ pub(crate) struct VolumeDisk {
 }
 
 impl VolumeDisk {
-    /// Reads the claims when the daemon starts.
-    pub(crate) fn load_claims(&mut self) {
+    /// Reads the claims when the daemon starts. No stamp has an ID just above `unused_id`.
+    pub(crate) fn load_claims(&mut self, unused_id: u64) {
+        self.last_bind_id = unused_id;
         (self.current, self.are_claims_confirmed) = (self.persisted.clone(), false);
     }
 
@@ -74,7 +80,7 @@ impl VolumeDisk {
     /// Writes the claims and the generations that they issue.
     pub(crate) fn persist_claims(&mut self) {
         self.persisted = self.current.clone();
-        for name in self.persisted.claims.clone().keys() {
+        for name in self.persisted.claims.clone().keys().filter(|name| !is_bind(name)) {
             self.refresh(name);
         }
     }
@@ -93,6 +99,12 @@ impl VolumeDisk {
         if self.is_unconfirmed(name) {
             return Err(Mismatch::Unconfirmed);
         }
+        if is_bind(name)
+            && self.current.claims.contains_key(name)
+            && !self.copies.contains_key(name)
+        {
+            return Err(Mismatch::Missing);
+        }
         let found = self.refresh(name);
         self.current.claims.get(name).map_or(Ok(()), |it| it.check(found, &self.current.removed))
     }
@@ -100,19 +112,71 @@ impl VolumeDisk {
     /// Reads a volume's stamp, after storing the generation that its claim issues.
     fn refresh(&mut self, name: &str) -> Option<Stamp> {
         let stamp = &mut self.copies.get_mut(name)?.stamp;
-        *stamp = self.current.claims.get(name).and_then(|it| it.raise(*stamp)).unwrap_or(*stamp);
+        let claim = self.current.claims.get(name).copied().unwrap_or_default();
+        if stamp.id == 0 && claim.superseded_by.is_none() {
+            self.last_bind_id += 1;
+            stamp.id = self.last_bind_id;
+        }
+        *stamp = claim.raise(*stamp).unwrap_or(*stamp);
         Some(*stamp)
     }
 
-    /// The host's copy, which is a new one with this ID if there is none.
-    pub(crate) fn get_or_create(&mut self, name: &str, id: u64) -> &mut VolumeCopy {
-        let empty = VolumeCopy { stamp: Stamp { id, generation: 0 }, content: Vec::new() };
-        self.copies.entry(name.to_owned()).or_insert(empty)
+    /// Stamps the claimed paths, and forgets unclaimed ones that are gone.
+    pub(crate) fn refresh_binds(&mut self) {
+        if self.are_claims_confirmed && self.persisted.claims == self.current.claims {
+            for path in self.current.claims.clone().keys().filter(|name| is_bind(name)) {
+                self.refresh(path);
+            }
+            self.missing_binds.retain(|path, _| self.current.claims.contains_key(path));
+        }
     }
 
-    /// `skep volume rm`.
+    /// The bind sources that the leader has told this host to set aside.
+    pub(crate) fn superseded(&self) -> Vec<String> {
+        let is_due = |(name, stamp): &(&String, Stamp)| {
+            let claim = self.current.claims.get(*name).filter(|_| self.are_claims_confirmed);
+            claim.is_some_and(|it| it.superseded_by.is_some() && it.stamp.id == stamp.id)
+        };
+        self.stamps().filter(is_due).map(|(name, _)| name.clone()).collect()
+    }
+
+    fn stamps(&self) -> impl Iterator<Item = (&String, Stamp)> {
+        let present = self.copies.iter().map(|(name, copy)| (name, copy.stamp));
+        present
+            .chain(self.missing_binds.iter().map(|(path, stamp)| (path, *stamp)))
+            .filter(|(_, stamp)| stamp.id != 0)
+    }
+
+    /// Whether the host has files, a stamp or a claim under this name.
+    pub(crate) fn knows(&self, name: &str) -> bool {
+        self.copies.contains_key(name)
+            || self.missing_binds.contains_key(name)
+            || self.current.claims.contains_key(name)
+    }
+
+    /// The host's copy, which is an empty one if there is none. A new stamp has this ID.
+    pub(crate) fn get_or_create(&mut self, name: &str, id: u64) -> &mut VolumeCopy {
+        let stamp = self.missing_binds.remove(name).unwrap_or(Stamp { id, generation: 0 });
+        self.copies.entry(name.to_owned()).or_insert(VolumeCopy { stamp, content: Vec::new() })
+    }
+
+    /// Deletes the files without telling the daemon. A bind source keeps its stamp.
+    pub(crate) fn lose(&mut self, name: &str) {
+        let lost = self.copies.remove(name).filter(|copy| is_bind(name) && copy.stamp.id != 0);
+        self.missing_binds.extend(lost.map(|copy| (name.to_owned(), copy.stamp)));
+    }
+
+    /// Drops a copy and its stamp. No service mounts the name under which a real host keeps the files.
+    pub(crate) fn discard(&mut self, name: &str) {
+        self.copies.remove(name);
+        self.missing_binds.remove(name);
+    }
+
+    /// `skep volume rm`, or `rm -rf` and `mkdir` for a bind source.
     pub(crate) fn remove(&mut self, name: &str) {
-        if let Some(copy) = self.copies.remove(name) {
+        if is_bind(name) {
+            self.get_or_create(name, 0).content.clear();
+        } else if let Some(copy) = self.copies.remove(name) {
             record_removal(&mut self.current.removed, &self.current.claims, name, copy.stamp);
         }
         self.persist_claims();
@@ -121,8 +185,11 @@ impl VolumeDisk {
     /// `skep volume import --replace`.
     pub(crate) fn import(&mut self, name: &str, id: u64, content: Vec<DataWrite>) {
         self.remove(name);
+        self.discard(name);
         let ClaimsFile { claims, removed } = &mut self.current;
-        if let Some(claimed) = claims.get(name) {
+        let claimed = claims.get(name).filter(|it| it.superseded_by.is_none());
+        let id = if is_bind(name) && claimed.is_none() { 0 } else { id };
+        if let Some(claimed) = claimed {
             record_removal(removed, claims, name, claimed.stamp);
         }
         self.get_or_create(name, id).content = content;
@@ -131,12 +198,13 @@ impl VolumeDisk {
 
     /// What the node reports: its volumes, and the IDs of the copies that the user has removed.
     pub(crate) fn report(&self) -> (Vec<NodeVolume>, Vec<u64>) {
-        let describe = |(name, copy): (&String, &VolumeCopy)| NodeVolume {
+        let describe = |(name, stamp): (&String, Stamp)| NodeVolume {
             name: name.clone(),
             local: true,
-            stamp: copy.stamp,
-            ..<_>::default()
+            stamp,
+            image_path: image_owner(name).map_or("", |_| IMAGE_PATH).to_owned(),
+            inode: if is_bind(name) { stamp.id } else { 0 },
         };
-        (self.copies.iter().map(describe).collect(), self.current.removed.clone())
+        (self.stamps().map(describe).collect(), self.current.removed.clone())
     }
 }

@@ -3,11 +3,13 @@
 use skep::base::id::TaskId;
 use skep::logic::node::io::Input;
 use skep::logic::worker::io::Outcome;
+use skep::model::volume::is_bind;
 use skep::model::volume_copy::{self, Claims};
 
 use super::volume_disk::{DataWrite, Transfer};
-use super::volumes::{definition_of, volumes_of};
+use super::volumes::{definition_of, image_owner, volumes_of};
 use super::{MachineEvent, World};
+use crate::faults::count;
 use crate::trace::trace;
 
 impl World {
@@ -63,6 +65,10 @@ impl World {
             if let Some((_, state @ Transfer::Frozen)) = volumes.transfers.get_mut(&name) {
                 *state = Transfer::Copying;
             }
+            let kind = image_owner(&name)
+                .map(|_| "starts on an image volume")
+                .or(is_bind(&name).then_some("starts on a bind"));
+            kind.into_iter().for_each(|kind| count(&mut self.counts, kind, 1));
             let write = DataWrite { serial, definition };
             if !self.scenario.standbys {
                 volumes.get_or_create(&name, serial).content.push(write);
@@ -85,6 +91,7 @@ impl World {
 
     /// Sends the node's description to its leader, if it has changed.
     pub(super) fn send_description(&mut self, machine: usize) {
+        self.refresh_binds(machine);
         let it = &mut self.machines[machine];
         let description = it.description();
         if it.process.sent_description.replace(description.clone()).as_ref() == Some(&description) {

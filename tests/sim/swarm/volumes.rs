@@ -5,9 +5,9 @@
 use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::NodeId;
 use skep::logic::manager::io::Command;
-use skep::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
+use skep::model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep::model::task::{Task, TaskState};
-use skep::model::volume::ClaimCommand;
+use skep::model::volume::{ClaimCommand, is_bind};
 use skep::model::volume_move::VolumeMove;
 
 use super::World;
@@ -21,6 +21,12 @@ const PER_SLOT: &str = "{{.Service.Name}}-{{.Task.Slot}}";
 
 /// Starts the name of a volume that several replicas write. Their updates may start first.
 const SHARED: &str = "shared-";
+
+/// The path that some images declare as `VOLUME`.
+pub(super) const IMAGE_PATH: &str = "/state";
+
+/// The container label that stands for such an image. Only simulated hosts and users read it.
+const LABEL_DECLARED_PATH: &str = "image.volume";
 
 /// Where data has been written.
 #[derive(Debug, Default)]
@@ -50,8 +56,7 @@ pub(super) fn add_volume(spec: &mut ServiceSpec, number: u64) {
         Mode::Replicated { .. } if number.is_multiple_of(3) => PER_SLOT.to_owned(),
         // Compose's labels make all replicas share one copy.
         Mode::Replicated { .. } if number % 5 == 2 => {
-            let label = |key| (format!("com.docker.compose.{key}"), String::new());
-            spec.task.container.labels.extend(["project", "service", "oneoff"].map(label));
+            spec.task.container.labels.extend(compose_labels());
             format!("{SHARED}{number}")
         }
         Mode::Replicated { .. } => {
@@ -68,8 +73,42 @@ pub(super) fn mount(name: String) -> Mount {
     Mount::new("/data".to_owned(), false, kind)
 }
 
+pub(super) fn compose_labels() -> Labels {
+    ["project", "service", "oneoff"]
+        .map(|key| (format!("com.docker.compose.{key}"), String::new()))
+        .into()
+}
+
+/// The service whose [`IMAGE_PATH`] a volume keeps.
+pub(super) fn image_owner(volume: &str) -> Option<&str> {
+    volume.strip_suffix("_state_1")
+}
+
+pub(super) fn declared_path(spec: &TaskSpec) -> Option<&String> {
+    spec.container.labels.get(LABEL_DECLARED_PATH)
+}
+
+/// Makes the service write to a named volume, an image volume or a bind source.
+pub(super) fn add_data(spec: &mut ServiceSpec, name: &str) {
+    let container = &mut spec.task.container;
+    let target = format!("/data{}", container.mounts.len());
+    if image_owner(name).is_some() {
+        container.labels.insert(LABEL_DECLARED_PATH.to_owned(), IMAGE_PATH.to_owned());
+    } else if is_bind(name) {
+        let kind = MountKind::Bind {
+            source: name.to_owned(),
+            propagation: <_>::default(),
+            non_recursive: false,
+        };
+        container.mounts.push(Mount { create_source: true, ..Mount::new(target, false, kind) });
+    } else {
+        container.mounts.push(Mount { target, ..mount(name.to_owned()) });
+    }
+}
+
 pub(super) fn mounts(spec: &ServiceSpec, name: &str) -> bool {
-    spec.task.container.mounts.iter().any(|mount| template(mount) == name)
+    image_owner(name) == Some(spec.name.as_str())
+        || spec.task.container.mounts.iter().any(|mount| template(mount) == name)
 }
 
 /// Numbers a definition of a service. A later definition has a higher number.
@@ -94,7 +133,10 @@ pub(super) fn replicas_max(spec: &ServiceSpec) -> u64 {
 }
 
 fn template(mount: &Mount) -> &str {
-    let MountKind::Volume { name, .. } = &mount.kind else { panic!("not a volume: {mount:?}") };
+    let (MountKind::Volume { name, .. } | MountKind::Bind { source: name, .. }) = &mount.kind
+    else {
+        panic!("not data: {mount:?}")
+    };
     name
 }
 
@@ -104,10 +146,13 @@ pub(super) fn volume_of(task: &Task) -> Option<String> {
 }
 
 pub(super) fn volumes_of(task: &Task) -> impl Iterator<Item = String> {
-    task.spec.container.mounts.iter().map(|mount| match template(mount) {
+    let declared = declared_path(&task.spec).filter(|_| task.keeps_image_volumes());
+    let added = declared.and_then(|path| task.image_mount(path));
+    let mounted = task.spec.container.mounts.iter().map(|mount| match template(mount) {
         PER_SLOT => format!("{}-{}", task.service_name, task.slot),
         name => name.to_owned(),
-    })
+    });
+    mounted.chain(added.map(|mount| template(&mount).to_owned()))
 }
 
 impl World {

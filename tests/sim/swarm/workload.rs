@@ -18,7 +18,7 @@ use skep::model::service::{
 };
 
 use super::data_user::VOLUMES;
-use super::{World, volumes};
+use super::{World, hardware, volumes};
 
 const IMAGES: [&str; 13] = [
     "run",
@@ -50,6 +50,9 @@ impl World {
 
     /// Picks a client's next command.
     pub(super) fn next_command(&mut self, client: usize) -> Option<Command> {
+        if let Some(command) = self.script.pop_front() {
+            return Some(command);
+        }
         if self.scenario.outages {
             return self.outage_command().filter(|_| client == 0);
         }
@@ -391,6 +394,13 @@ impl World {
         if !self.is_rebalance_configured() {
             return self.enable_rebalance_command();
         }
+        if let Some(service) = self.service_on_unsuitable_host().cloned() {
+            let definition = self.next_serial();
+            return Some(update(&service, |spec| {
+                hardware::drop_requirements(&mut spec.task);
+                volumes::set_definition(&mut spec.task, definition);
+            }));
+        }
         if !self.removing && self.scenario.accidents {
             return VOLUMES.iter().find_map(|name| self.remedy_command(name));
         }
@@ -409,6 +419,7 @@ impl World {
     pub(super) fn clients_are_done(&self) -> bool {
         let has_machine = |id| self.machines.iter().any(|it| it.id == id);
         self.is_rebalance_configured()
+            && self.script.is_empty()
             && self.lost_volume().is_none()
             && self.held_service().is_none()
             && (!self.scenario.accidents || self.removing || self.remedies_are_done())

@@ -168,8 +168,7 @@ impl World {
                 continue;
             };
             let disk = self.disk_of(standby)?;
-            // No service mounts the name under which a real host keeps its previous volume.
-            disk.copies.remove(name);
+            disk.discard(name);
             disk.get_or_create(name, Stamp::of_move(step, name).id).content = content;
             self.on_volumes_changed(self.transfer_host(standby)?);
             self.stop_between_volumes(standby)?;

@@ -153,7 +153,14 @@ impl World {
                     count(&mut self.counts, "standbys that fell behind", u64::from(is_behind));
                 }
                 (_, Phase::Stopping(Goal::Failover)) => group.max_age = new.settings.max_age(),
-                (_, Phase::Publishing) => self.switch_holder(old.phase, &new),
+                (_, Phase::Publishing) => {
+                    self.invariant_a_group_can_run_on_its_new_node(
+                        &new.copied.data,
+                        new.node,
+                        old.step,
+                    );
+                    self.switch_holder(old.phase, &new);
+                }
                 (_, Phase::Restoring) => {
                     let files = group.restores.remove(&old.step).expect("the changes were sent");
                     group.restores.insert(new.step, files);

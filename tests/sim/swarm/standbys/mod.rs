@@ -23,6 +23,14 @@ use crate::trace::trace;
 /// The scenario fails if no seed has one of these.
 pub(crate) const REQUIRED_EVENTS: &[&str] = &[
     "failovers",
+    "starts on a bind",
+    "starts on an image volume",
+    "stale files at a bind's path",
+    "published moves of binds",
+    "binds set aside",
+    "ups after a down",
+    "relocations with a device",
+    "relocations with one platform",
     "failovers from a read-only disk",
     "promotions",
     "switchovers",
@@ -41,8 +49,9 @@ pub(crate) const REQUIRED_EVENTS: &[&str] = &[
     "changed delays with an absent holder",
 ];
 
-/// A task mounts all volumes of one group, and each of its writes goes to all of them.
-const GROUPS: [&[&str]; 2] = [&["data", "wal"], &["files"]];
+/// A task mounts all data of one group, and each of its writes goes to all of it. Each group has a
+/// named volume, and a bind source or an image volume.
+const GROUPS: [&[&str]; 2] = [&["/project/data", "wal"], &["files", "web_state_1"]];
 
 /// Each running task writes once in this time.
 pub(super) const TICK: Span = Span::from_secs(1);
@@ -73,6 +82,9 @@ impl World {
         for machine in 0..self.machines.len() {
             let tasks = Vec::from_iter(self.machines[machine].runtime.running().map(|it| it.0));
             tasks.into_iter().for_each(|task| self.write_group(machine, task));
+            if self.rng.one_in(60) {
+                self.add_stale_files(machine, GROUPS[0][0]);
+            }
         }
         if self.rng.one_in(25) {
             self.start_outage();

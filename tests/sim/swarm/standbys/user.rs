@@ -3,11 +3,11 @@
 use skep::base::id::NodeId;
 use skep::base::time::Span;
 use skep::logic::manager::io::Command;
-use skep::model::service::{Mode, Mount, OnDisconnect};
+use skep::model::service::{Mode, OnDisconnect, ServiceSpec};
 use skep::model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyCommand};
 
 use super::{GROUPS, group_of};
-use crate::swarm::workload::{spec, update};
+use crate::swarm::workload::spec;
 use crate::swarm::{World, volumes};
 
 /// Each service and its group.
@@ -18,7 +18,7 @@ impl World {
         let (name, group) = self.pick(&SERVICES)?;
         let store = &self.reference.store;
         let service = store.services().find(|it| it.spec.name.as_str() == name).cloned();
-        let Some(service) = service else { return Some(self.create_writer(name, group)) };
+        let Some(service) = service else { return self.deploy_group(group, None) };
         let mut records = store.standbys();
         records.retain(|it| group_of(&it.name) == group);
         let Some(record) = self.pick(&records) else { return self.add_standby(group) };
@@ -32,12 +32,9 @@ impl World {
             6 => begin(Goal::Promotion),
             7 | 8 => begin(Goal::Restore(self.rng.below(12))),
             9 | 10 => self.move_command(),
-            11 | 12 => {
-                let image =
-                    if service.spec.task.container.image == "run" { "stubborn" } else { "run" };
-                Some(update(&service, |spec| image.clone_into(&mut spec.task.container.image)))
-            }
-            13 => Some(Command::RemoveService { id: service.id }),
+            11 | 12 => self.deploy_group(group, Some(name)),
+            13 if self.rng.one_in(3) => Some(Command::RemoveService { id: service.id }),
+            13 => self.down(GROUPS[group][0]),
             14 => Some(Command::Transfer { to: None }),
             15..=30 if !is_holder_connected && record.settings.failover_after.is_none() => {
                 begin(Goal::Promotion)
@@ -66,19 +63,36 @@ impl World {
         (!self.rng.one_in(4)).then_some(delay)
     }
 
-    fn create_writer(&mut self, name: &str, group: usize) -> Command {
+    /// Deploys all services of a group, one of them perhaps with another image.
+    fn deploy_group(&mut self, group: usize, changed: Option<&str>) -> Option<Command> {
+        let (existing, mut specs) = (self.services_on(GROUPS[group][0]), Vec::new());
+        for (name, _) in SERVICES.into_iter().filter(|it| it.1 == group) {
+            let old = existing.iter().find(|it| it.spec.name.as_str() == name);
+            let mut spec = old.map_or_else(|| self.writer_spec(name, group), |it| it.spec.clone());
+            if changed == Some(name) {
+                let image = &mut spec.task.container.image;
+                *image = if image == "run" { "stubborn" } else { "run" }.to_owned();
+            }
+            specs.push(spec);
+        }
+        self.up(specs).ok()?
+    }
+
+    fn writer_spec(&mut self, name: &str, group: usize) -> ServiceSpec {
         // Only a task that ignores its stop signal runs until the end of its lease.
         let image = if self.rng.one_in(2) { "stubborn" } else { "run" };
         let mut spec = spec(name, image, Mode::Replicated { replicas: 1 }, 0);
         let graces = [None, Some(1), Some(3), Some(15)];
         spec.task.container.stop_grace = self.pick(&graces).flatten().map(Span::from_secs);
-        let mount =
-            |it: &&str| Mount { target: format!("/{it}"), ..volumes::mount((*it).to_owned()) };
-        spec.task.container.mounts = GROUPS[group].iter().map(mount).collect();
+        GROUPS[group].iter().for_each(|data| volumes::add_data(&mut spec, data));
+        // The first member of a group must not decide alone where the group can run.
+        if name != "db" {
+            self.add_requirement(&mut spec.task, group);
+        }
         if self.rng.one_in(6) {
             spec.task.on_disconnect = OnDisconnect::Stop;
         }
-        Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
+        spec
     }
 
     /// Adds a standby, or changes the settings of the existing ones.

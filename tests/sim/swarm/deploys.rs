@@ -1,0 +1,110 @@
+//! `compose up` and `compose down`. The production planner decides, and the user sends its commands
+//! one by one, as the CLI does.
+
+use skep::base::id::NodeId;
+use skep::logic::data::Catalog;
+use skep::logic::data::deploy::{Planner, Statuses};
+use skep::logic::manager::io::Command;
+use skep::logic::restore;
+use skep::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
+use skep::model::engine::volume::DataStatus;
+use skep::model::local_data::LABEL_NAMESPACE;
+use skep::model::service::{Mount, ServiceSpec};
+use skep::model::volume::ClaimCommand;
+
+use super::World;
+use super::volumes::{compose_labels, declared_path};
+use super::workload::update;
+use crate::trace::trace;
+
+/// The binds below this directory are relative in their Compose file.
+const PROJECT_FOLDER: &str = "/project/";
+
+/// The planner has refused a deploy.
+pub(super) struct Refused;
+
+impl World {
+    /// Returns the first command of a deploy, or `None` without a leader. The others follow it
+    /// until one is refused.
+    pub(super) fn up(&mut self, mut specs: Vec<ServiceSpec>) -> Result<Option<Command>, Refused> {
+        for spec in &mut specs {
+            spec.task.container.labels.extend(compose_labels());
+            spec.labels = compose_labels();
+            spec.labels.insert(LABEL_NAMESPACE.to_owned(), "stack".to_owned());
+        }
+        let Some(plan) = self.plan_deploy(&specs) else { return Ok(None) };
+        trace!(self.now, "the user deploys {plan:?}");
+        if plan.services.iter().any(|service| !service.errors.is_empty()) {
+            self.count("refused deploys");
+            return Err(Refused);
+        }
+        assert!(plan.copies.is_empty(), "invariant_a_deploy_overwrites_no_data: {plan:?}");
+        for claim in plan.claims {
+            let (path, service, node) = (claim.path, claim.service, claim.node_id.parse().ok());
+            self.script.push_back(Command::ClaimData(ClaimCommand::Bind { path, service, node }));
+        }
+        for (mut spec, planned) in specs.into_iter().zip(plan.services) {
+            spec.labels.extend(planned.labels);
+            let store = &self.reference.store;
+            if let Some(old) = store.services().find(|it| it.spec.name == spec.name) {
+                self.script.push_back(update(old, |old| *old = spec));
+                continue;
+            }
+            if store.volumes().any(|(_, record)| record.claim_of(spec.name.as_str()).is_some()) {
+                self.count("ups after a down");
+            }
+            self.script
+                .push_back(Command::CreateService { spec: Box::new(spec.validate().unwrap()) });
+        }
+        Ok(self.script.pop_front())
+    }
+
+    /// Removes the services that use this data.
+    pub(super) fn down(&mut self, name: &str) -> Option<Command> {
+        let services = self.services_on(name);
+        self.script.extend(services.iter().map(|it| Command::RemoveService { id: it.id }));
+        self.script.pop_front()
+    }
+
+    /// Plans on any manager, with the state that a linearizable read returns.
+    fn plan_deploy(&mut self, specs: &[ServiceSpec]) -> Option<DeployPlan> {
+        let managers = (0..self.machines.len()).filter(|at| {
+            self.machines[*at].manager().is_some() && self.machines[*at].has_session()
+        });
+        let local = self.pick(&Vec::from_iter(managers))?;
+        let store = &self.reference.store;
+        let leaders = self.machines.iter().filter(|host| host.serves_sessions());
+        let view = leaders
+            .filter_map(|host| host.manager())
+            .find(|it| it.store().index() == store.index())?
+            .view();
+        let missing = restore::status(store).into_iter().flat_map(|status| status.missing);
+        let unmerged = missing.map(|node| node.id.parse().unwrap()).collect();
+        let with_context = |spec: &ServiceSpec| {
+            let paths = spec.task.container.mounts.iter().filter_map(Mount::host_path);
+            let context = MountContext {
+                relative_paths: paths.filter(|path| path.starts_with(PROJECT_FOLDER)).collect(),
+                image_volumes: declared_path(&spec.task).into_iter().cloned().collect(),
+                ..<_>::default()
+            };
+            (spec.clone(), context)
+        };
+        let (node, inspect) =
+            (store.node(self.machines[local].id)?.id, |name: &str, _| self.inspect(local, name));
+        Some(Catalog::with_view(&view, |catalog| {
+            Planner::new(catalog, node, unmerged, &inspect)
+                .deploy(specs.iter().map(with_context).collect(), DeployContext::default())
+        }))
+    }
+
+    /// The responses of the nodes that a manager can reach.
+    fn inspect(&self, manager: usize, name: &str) -> Statuses {
+        let status = |node: NodeId| {
+            self.reach_node(manager, node).ok()?;
+            let copy = self.copy_on(node, name);
+            let has_content = copy.is_some_and(|it| !it.content.is_empty());
+            Some((node, DataStatus { exists: copy.is_some(), has_content, ..<_>::default() }))
+        };
+        self.reference.store.nodes().filter_map(|node| status(node.id)).collect()
+    }
+}
