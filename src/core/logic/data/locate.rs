@@ -146,7 +146,9 @@ impl Location {
             name.map(|it| format!("{joint}{}", catalog.relocation(it, id, None)))
                 .unwrap_or_default()
         };
-        let has_standby = |name: &String| catalog.standbys().iter().any(|it| it.can_replace(name));
+        let has_standby = |name: &String| {
+            catalog.standbys().iter().any(|it| it.can_replace(name) && !catalog.is_gone(it.node))
+        };
         let promote = if name.is_some_and(has_standby) { remedy(": ") } else { String::new() };
         let reason = match catalog.store.node(id).map(|node| node.spec.availability) {
             None => &format!("was removed{}", remedy(": ")),

@@ -548,11 +548,8 @@ fn a_standby_fails_over_only_from_a_holder_that_has_reconnected() {
     let mut record = store.standbys().remove(0);
     record.copied.freshness = crate::model::standby::Freshness::Current;
     let is_refused = |store: &Store| {
-        let problem = crate::logic::standby::plan::Plan::of(
-            &crate::logic::data::Catalog::new(store, None),
-            &record,
-        )
-        .failover_problem(&record);
+        let problem = crate::logic::standby::plan::Plan::of(&Catalog::new(store, None), &record)
+            .failover_problem(&record);
         problem.is_some_and(|it| it.contains("has not reconnected since the swarm was restored"))
     };
     assert!(is_refused(&store));
