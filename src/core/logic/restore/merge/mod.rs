@@ -342,11 +342,9 @@ impl Merge {
                 self.free_address(*address, is_stateful)?;
             }
         }
+        let is_unchanged = known.as_ref().is_some_and(|it| it.meta.version < self.shared_before);
         let service = match self.service_of(&task) {
-            Some(service)
-                if service.spec.stopped
-                    && known.as_ref().is_some_and(|it| it.meta.version < self.shared_before) =>
-            {
+            Some(service) if service.spec.stopped && is_unchanged => {
                 let mut started = Service::clone(&service);
                 started.spec.stopped = false;
                 self.put(Object::Service(Box::new(started.clone())));
@@ -358,19 +356,28 @@ impl Merge {
         (task.service, task.service_name) = (service.id, service.spec.name.clone());
         self.put(Object::Task(Box::new(task.clone())));
         self.stop_waiting(&task, state);
+        self.update_hold(node, &task, &service);
+        if known.is_none() {
+            self.move_claims(node, &task, &service.spec);
+        }
+        Ok(())
+    }
+
+    /// Compares a service with a task that was just added, and holds or releases it.
+    fn update_hold(&mut self, node: &Node, task: &Task, service: &Service) {
         let slots = self.active_slots(service.id);
         let replicas = match service.spec.mode {
             Mode::Replicated { replicas } => replicas,
             Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => slots,
         };
-        let is_stopped = hold_reason(&service) == Some(Hold::TaskEnded);
-        if is_reconstructed(&service) {
-            let mut service = Service::clone(&service);
-            service.spec.mode = mode_of(&task, slots);
+        let is_stopped = hold_reason(service) == Some(Hold::TaskEnded);
+        if is_reconstructed(service) {
+            let mut service = Service::clone(service);
+            service.spec.mode = mode_of(task, slots);
             self.put(Object::Service(Box::new(service)));
-        } else if hold_reason(&service).is_some() && !is_stopped {
+        } else if hold_reason(service).is_some() && !is_stopped {
             // The earlier reason may concern the data.
-        } else if task.is_outdated(&service)
+        } else if task.is_outdated(service)
             || slots > replicas
             || service.job.is_some_and(|job| job.iteration != task.job_iteration)
             || !satisfies_constraints(node, &service.spec.task.placement.constraints)
@@ -378,14 +385,9 @@ impl Merge {
             self.set_hold(service.id, Some(Hold::Changed));
         } else if node.spec.availability == Availability::Drain {
             self.set_hold(service.id, Some(Hold::OnDrainedNode));
-        } else if is_stopped && slots == replicas && !self.is_outranked(node, &task, &service.spec)
-        {
+        } else if is_stopped && slots == replicas && !self.is_outranked(node, task, &service.spec) {
             self.set_hold(service.id, None);
         }
-        if known.is_none() {
-            self.move_claims(node, &task, &service.spec);
-        }
-        Ok(())
     }
 
     /// Whether the task comes from the backup, and its node has yet to say that it still runs.
