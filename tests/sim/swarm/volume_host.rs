@@ -34,6 +34,10 @@ impl World {
 
     /// Creates the volumes of a prepared task, and lets a started one write to them.
     pub(super) fn use_volumes(&mut self, machine: usize, task: TaskId, outcome: &Outcome) {
+        // The action may have removed the last container that used a superseded copy.
+        if !self.machines[machine].runtime.volumes.superseded().is_empty() {
+            self.schedule_on(machine, self.fsync, MachineEvent::Describe);
+        }
         let Some(dir) = self.machines[machine].runtime.task_dirs.get(&task) else { return };
         let names = Vec::from_iter(volumes_of(&dir.record.task));
         let is_held =
