@@ -99,6 +99,8 @@ const EXCEPTION_PLANS: &[&str] = &[
     "swarm_quorum_loss SEED=13000257",
     // A standby fails over from a read-only disk.
     "swarm_standbys SEED=6",
+    // The unclaimed image volume of a service with no replicas is to move to an unsuitable node.
+    "swarm_accidents SEED=1088",
 ];
 
 /// The fault plans that `test` always replays. Their lines are `TEST SEED=n FAULTS=a,b`.

@@ -23,7 +23,9 @@ pub(crate) fn next_task(catalog: &Catalog<'_>, service: &Service, slot: u64) -> 
         let keeps = keeps_image_volumes(spec);
         task.service_labels.insert(LABEL_KEEPS_IMAGE_VOLUMES.to_owned(), keeps.to_string());
         claimed(catalog, spec).for_each(|(name, path)| add_mount(&mut task, &name, &path));
-        for node in catalog.store.nodes().filter(|_| keeps) {
+        // A service that is scaled to zero gets these volumes back when it starts.
+        let is_single = matches!(spec.mode, Mode::Replicated { replicas: ..=1 });
+        for node in catalog.store.nodes().filter(|_| is_single) {
             catalog.reports(node.id).for_each(|it| add_mount(&mut task, &it.name, &it.image_path));
         }
     }
