@@ -11,7 +11,7 @@ use crate::logic::volume_usage;
 use crate::model::engine::node as json;
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::node::{Availability, Node, NodeSpec, NodeState, Role};
-use crate::model::volume::{describe, is_bind};
+use crate::model::volume::{argument, describe, is_bind};
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 
@@ -110,16 +110,21 @@ fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
             is_bind(&name) && view.volumes.get(&name).is_none_or(|it| !it.is_claimed_on(node.id));
         let remedy = match (is_pinned, is_drain) {
             _ if view.standbys.iter().any(|it| it.can_replace(&name)) => {
-                format!("It continues on its standby after 'skep volume promote {name}'")
+                format!(
+                    "It continues on its standby after 'skep volume promote {arg}'",
+                    arg = argument(&name)
+                )
             }
             (false, true) => format!(
                 "{resume}, or after 'skep node update --availability drain --move-volumes {host}'. \
-                 'skep volume release {name}' lets the service start elsewhere without that data"
+                 'skep volume release {arg}' lets the service start elsewhere without that data",
+                arg = argument(&name)
             ),
             (false, false) => format!(
                 "To keep the data, import an export of it on another node, and run 'skep volume \
-                 release --to NODE {name}' (see 'skep help storage'). Otherwise 'skep volume release \
-                 {name}' lets the service start elsewhere without that data"
+                 release --to NODE {arg}' (see 'skep help storage'). Otherwise 'skep volume release \
+                 {arg}' lets the service start elsewhere without that data",
+                arg = argument(&name)
             ),
             (true, _) => {
                 let resume = if is_drain { format!("{resume}. ") } else { String::new() };

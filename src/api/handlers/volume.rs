@@ -111,8 +111,9 @@ pub(super) fn remove(
 ) -> Result<Reply, ApiError> {
     if name.contains('/') {
         return Err(ApiError::invalid(format!(
-            "{name:?} is a path, and skep never deletes a bind source: delete it yourself on the \
-             node that 'skep volume ls --binds' shows"
+            "{name:?} is a path, and skep never deletes a bind source: delete the files yourself. \
+             'skep volume ls --binds' shows where they are in use, and other nodes keep old copies \
+             as NAME.replaced-DATE-N"
         )));
     }
     let force = request.query.flag("force");

@@ -1,6 +1,7 @@
 //! The commands, one module for each Docker command group.
 
 pub mod backup;
+mod binds;
 pub mod cluster_check;
 pub mod completion;
 pub mod container;

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::binds;
 use super::standby::normalize;
 use crate::base::escape;
 use crate::base::units::human_size_3;
@@ -19,6 +20,7 @@ use crate::model::engine::volume::{
     ClusterVolumeList, VolumeMove, VolumeMoveList, VolumeMoveRequest,
 };
 use crate::model::local_data::overlaps;
+use crate::model::volume::argument;
 
 const PATH: &str = "/skep/volume-moves";
 
@@ -53,6 +55,7 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
     match (args.list, args.cancel, args.arguments.as_slice()) {
         (false, false, [volume, node]) if !node.is_empty() => {
             let volume = &normalize(volume);
+            binds::check_not_meant(volume, &ctx.client.get("/skep/volumes")?)?;
             let from = args.from.clone().unwrap_or_default();
             let started =
                 start(VolumeMoveRequest { volume: volume.clone(), from, to: node.clone() }, ctx)?;
@@ -155,12 +158,14 @@ fn start(request: VolumeMoveRequest, ctx: &mut Context) -> Result<VolumeMove, Cl
     };
     let volumes = named("volume", &started.volumes);
     ctx.print_error(&format!("Moving {volumes} from {from} to {to}{services}"))?;
+    binds::explain_renames(&started.volumes, from, to, ctx)?;
     Ok(started)
 }
 
 fn print_hint(volume: &str, ctx: &mut Context) -> Result<(), CliError> {
     ctx.print_error(&format!(
-        "A move continues after Ctrl-C. To cancel it, run 'skep volume move --cancel {volume}'."
+        "A move continues after Ctrl-C. To cancel it, run 'skep volume move --cancel {arg}'.",
+        arg = argument(volume)
     ))
 }
 
@@ -212,8 +217,9 @@ fn wait_for_tasks(mut moved: VolumeMove, client: &Client) -> Result<(), CliError
     let VolumeMove { task_error, from, to, .. } = &moved;
     let volume = moved.volumes.first().map_or("VOLUME", String::as_str);
     Err(plain(format!(
-        "{task_error}. The data is on {to}. Fix the cause, or run 'skep volume move {volume} \
-         {from}'."
+        "{task_error}. The data is on {to}. Fix the cause, or run 'skep volume move {arg} \
+         {from}'.",
+        arg = argument(volume)
     )))
 }
 

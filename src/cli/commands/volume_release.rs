@@ -14,7 +14,7 @@ use crate::cli::output::table::{align, natural_cmp};
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::volume::{describe, is_bind};
+use crate::model::volume::{argument, describe, is_bind};
 use crate::model::volume_copy::LEVEL;
 
 /// A node's copy, and what the node reports about it.
@@ -37,7 +37,8 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     ctx.print_error(table(&copies).trim_end())?;
     if to.is_none() && needs_choice(name, &copies) {
         return Err(plain(format!(
-            "{subject} has several copies: choose one with 'skep volume release --to NODE {name}'"
+            "{subject} has several copies: choose one with 'skep volume release --to NODE {arg}'",
+            arg = argument(name)
         )));
     }
     // An older daemon has no standbys.
@@ -47,15 +48,17 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     {
         return Err(plain(format!(
             "{} has no files of {subject}, but a standby has: use them with 'skep volume promote \
-             {name}', or first delete them with 'skep volume standby rm {name}'",
-            sanitize(&node.description.hostname)
+             {arg}', or first delete them with 'skep volume standby rm {arg}'",
+            sanitize(&node.description.hostname),
+            arg = argument(name)
         )));
     }
     if let Some(node) = to.as_ref().filter(|it| is_bind(name) && lacks(&ctx.client, it, name)) {
         let node = sanitize(&node.description.hostname);
         return Err(plain(format!(
-            "{node} has no {subject}: bring the files there with 'skep volume move {name} {node}' \
-             or 'skep volume import --node {node} {name}', or create the path there to start empty"
+            "{node} has no {subject}: bring the files there with 'skep volume move {arg} {node}' \
+             or 'skep volume import --node {node} {arg}', or create the path there to start empty",
+            arg = argument(name)
         )));
     }
     let warning = warning(&subject, &given_up, to.as_ref(), &copies);

@@ -38,12 +38,12 @@ const REMOVABLE_MEDIA: &str = "/run/media";
 
 /// The extensions of files that users write and programs read.
 const CONFIGURATION_EXTENSIONS: &str =
-    "cfg cnf conf env html ini js php properties py sh toml yaml yml";
+    "cfg cnf conf d env html ini js php properties py sh toml yaml yml";
 
 /// The extensions of files that programs also write.
 const DATA_EXTENSIONS: &str = "crt db json key pem sql txt xml";
 
-/// Whether a path has the name of a configuration file.
+/// Whether a path has the name of a configuration file, or of a directory such as `conf.d`.
 #[must_use]
 pub fn is_configuration_file(path: &str) -> bool {
     has_extension(path, CONFIGURATION_EXTENSIONS)
@@ -54,7 +54,8 @@ pub fn is_configuration_file(path: &str) -> bool {
 /// Whether a path is evidently meant to be a file.
 #[must_use]
 pub fn is_file_name(path: &str) -> bool {
-    is_configuration_file(path) || has_extension(path, DATA_EXTENSIONS)
+    (is_configuration_file(path) && !has_extension(path, "d"))
+        || has_extension(path, DATA_EXTENSIONS)
 }
 
 fn has_extension(path: &str, list: &str) -> bool {

@@ -70,7 +70,7 @@ pub struct NodeVolume {
     /// The path that the volume keeps because an image declares it as `VOLUME`, or empty.
     #[serde(with = "Advisory::<7>")]
     pub image_path: String,
-    /// The inode number of a bind source. It is the same on nodes that share the file system.
+    /// Derived from the inode of a bind source. Another node recognises it if both share the files.
     #[serde(with = "Advisory::<11>")]
     pub inode: u64,
 }

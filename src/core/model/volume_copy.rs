@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::encoding::schema::Since;
 use crate::base::collections::BTreeMap;
+use crate::model::volume::argument;
 
 /// The feature level from which claims name a copy, and cover bind mounts.
 pub const LEVEL: u32 = 7;
@@ -62,6 +63,9 @@ pub struct ClaimedCopy {
     /// inode number there. This node sets the copy with [`Self::stamp`] aside.
     #[serde(with = "Since::<11>")]
     pub superseded_by: Option<u64>,
+    /// No service writes data to this bind source. Set only in a node's [`Claims`].
+    #[serde(with = "Since::<11>")]
+    pub is_unwritten: bool,
 }
 
 /// The claims on one node, by volume name or bind source.
@@ -117,8 +121,9 @@ impl Mismatch {
         match self {
             Self::Missing if super::volume::is_bind(name) => format!(
                 "bind source {name:?} is no longer on {node}: bring it back, import a backup \
-                 with 'skep volume import {name}', create it to start empty, \
-                 or run 'skep volume release {name}'"
+                 with 'skep volume import {arg}', create it there to start empty, \
+                 or run 'skep volume release {arg}'",
+                arg = argument(name)
             ),
             Self::Missing => format!(
                 "volume {name:?} is no longer on {node}: import a backup with 'skep volume import \
@@ -130,8 +135,9 @@ impl Mismatch {
             ),
             Self::Outdated => format!(
                 "{} on {node} is not the copy that was last in use, and may be older: \
-                 to use it anyway, run 'skep volume release --to {node} {name}'",
-                super::volume::describe(name)
+                 to use it anyway, run 'skep volume release --to {node} {arg}'",
+                super::volume::describe(name),
+                arg = argument(name)
             ),
         }
     }

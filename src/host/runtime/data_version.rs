@@ -31,10 +31,12 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<DataVersion> {
     let root = root.canonicalize().ok().filter(|it| it.is_dir() || it.is_file())?;
     let (mut hash, mut pending) = (Context::new(&SHA256), BTreeSet::from([root.clone()]));
     let (mut bytes_left, mut files_left, mut modified) = (BYTES_MAX, FILES_MAX, 0);
-    let mut buffer = [0; 8 << 10];
+    let (mut buffer, mut changed) = ([0; 8 << 10], 0);
     while let Some(path) = pending.pop_first() {
         let status = path.symlink_metadata().ok()?;
         modified = modified.max(to_wall(status.modified().ok()?).0);
+        changed =
+            changed.max(status.ctime().saturating_mul(1_000_000) + status.ctime_nsec() / 1_000);
         let size = if status.is_dir() { 0 } else { status.len() };
         bytes_left = bytes_left.checked_sub(size)?;
         let [mode, uid, gid] = if with_access {
@@ -61,5 +63,5 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<DataVersion> {
         }
     }
     let digest = hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(DataVersion { digest, modified })
+    Some(DataVersion { digest, modified, changed: changed.unsigned_abs() })
 }

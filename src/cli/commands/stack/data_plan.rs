@@ -1,7 +1,12 @@
 //! Asks the manager what a deploy has to do about local data, and adds its response to the specs.
 
+use super::deploy::failed_to;
 use super::services::{ServicePlan, mounts};
+use crate::base::collections::BTreeMap;
+use crate::base::escape;
 use crate::cli::client::Client;
+use crate::cli::commands::volume_archive::copy_path;
+use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::Labels;
@@ -90,6 +95,15 @@ pub(super) fn apply(
         spec.labels.extend(kept.unwrap_or_else(|| data.labels.clone()));
     }
     plan.services.iter().map(|it| it.note.clone()).filter(|it| !it.is_empty()).collect()
+}
+
+pub(super) fn copy_files(plan: &DeployPlan, ctx: &mut Context) -> Result<(), CliError> {
+    let copies = plan.copies.iter().map(|it| ((&it.path, &it.node_id), &it.service));
+    for ((path, node), service) in BTreeMap::from_iter(copies) {
+        ctx.print_line(&format!("Copying {} to the node of {service}", escape::single_line(path)))?;
+        copy_path(ctx, path, node).map_err(failed_to("copy", "bind source", path))?;
+    }
+    Ok(())
 }
 
 fn data_labels(spec: &ServiceSpec) -> Labels {

@@ -15,9 +15,7 @@ use super::remove;
 use super::rollout::Rollout;
 use super::services::container;
 use crate::base::collections::BTreeMap;
-use crate::base::escape;
 use crate::cli::args::stack::Deploy;
-use crate::cli::commands::volume_archive::copy_path;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::compose::stack::{Defaults, Stack};
@@ -77,13 +75,7 @@ pub(super) fn deploy(
     if !plan.prune.is_empty() {
         remove::wait_until_stopped(ctx, &plan.stack, pruned)?;
     }
-    let copies = BTreeMap::from_iter(
-        plan.data.copies.iter().map(|it| ((&it.path, &it.node_id), &it.service)),
-    );
-    for ((path, node), service) in copies {
-        ctx.print_line(&format!("Copying {} to the node of {service}", escape::single_line(path)))?;
-        copy_path(ctx, path, node).map_err(failed_to("copy", "bind source", path))?;
-    }
+    super::data_plan::copy_files(&plan.data, ctx)?;
     for claim in &plan.data.claims {
         let claimed = ctx.client.post("/skep/bind-claims", claim);
         claimed.map_err(failed_to("claim", "bind source", &claim.path))?;

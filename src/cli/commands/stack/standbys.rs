@@ -5,7 +5,8 @@
 use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
-use super::services::ServicePlan;
+use super::services::{ServicePlan, mounts};
+use crate::cli::client::data::feature_level;
 use crate::cli::commands::standby::{
     PATH, explain_exclusions, explain_lease, fetch, warn_if_stalled,
 };
@@ -15,7 +16,7 @@ use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::Standby;
 use crate::model::engine::standby as json;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::standby::{LABEL_EXCLUDE, LEVEL, Settings};
+use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, LEVEL, Settings};
 
 /// How long a deploy waits for the scheduler to claim the data.
 const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -40,6 +41,7 @@ pub(super) fn check(services: &[ServicePlan], cluster: &Cluster, diagnostics: &m
 }
 
 pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
+    apply_exclusions(services, ctx)?;
     let (start, mut applied) = (Instant::now(), Vec::new());
     for Standby { request, .. } in services.iter().flat_map(|it| &it.desired.standbys) {
         let (name, mut request) = (&request.name, request.clone());
@@ -75,9 +77,8 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
                 || [&it.node_id, &it.node_name, &it.holder_id, &it.holder_name]
                     .contains(&&request.node)
         });
-        if existing.first().is_some_and(|it| {
-            it.can_copy && !copies_excluded(it, services) && Settings::from(&it.settings) == wanted
-        }) {
+        if existing.first().is_some_and(|it| it.can_copy && Settings::from(&it.settings) == wanted)
+        {
             continue;
         }
         let Some(holder) = await_claim(name, start, ctx)? else {
@@ -103,10 +104,29 @@ pub(super) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
     Ok(())
 }
 
-/// Whether a standby still copies a mount that has `standby: false`.
-fn copies_excluded(standby: &json::Standby, services: &[ServicePlan]) -> bool {
-    let mut labels = services.iter().flat_map(|service| &service.desired.spec.labels);
-    labels.any(|(key, name)| key.starts_with(LABEL_EXCLUDE) && standby.data.contains(name))
+/// Adds the stack's standbys again, so that they exclude the mounts with `standby: false`.
+fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
+    let labels = services.iter().flat_map(|service| &service.desired.spec.labels);
+    let names = Vec::from_iter(labels.filter(|it| it.0.starts_with(LABEL_EXCLUDE)).map(|it| it.1));
+    if names.is_empty() || feature_level(&ctx.client)? < EXCLUSION_LEVEL {
+        return Ok(());
+    }
+    for json::Standby { data, node_id: node, settings, state, excluded, node_name, .. } in
+        fetch(&ctx.client)?
+    {
+        let is_ours = |name: &&String| {
+            services.iter().flat_map(|it| mounts(&it.desired.spec)).any(|it| it.source == **name)
+        };
+        let mut kept = data.iter().filter(|name| !names.contains(name));
+        let is_due = state != "removing"
+            && !node_name.ends_with("(removed)")
+            && names.iter().any(|it| !excluded.contains(it));
+        if let Some(name) = kept.find(is_ours).filter(|_| is_due).cloned() {
+            let request = json::StandbyRequest { name, node, settings, ..<_>::default() };
+            ctx.client.post(PATH, &request).map_err(after_deploy)?;
+        }
+    }
+    Ok(())
 }
 
 fn await_claim(

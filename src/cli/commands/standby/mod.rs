@@ -94,11 +94,13 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     let [exclude, include] =
         [&args.exclude, &args.include].map(|all| all.iter().map(|it| normalize(it)).collect());
     let node = node.clone().unwrap_or_default();
-    send_add(
-        &ctx.client,
-        &StandbyRequest { name: name.clone(), node, settings, exclude, include },
-    )?;
-    let added = fetch(&ctx.client)?.into_iter().find(is_meant).ok_or_else(|| no_standby(&name))?;
+    let request = StandbyRequest { name: name.clone(), node, settings, exclude, include };
+    send_add(&ctx.client, &request)?;
+    let mut added =
+        fetch(&ctx.client)?.into_iter().find(is_meant).ok_or_else(|| no_standby(&name))?;
+    // The list of data changes only with the next round.
+    added.data.retain(|it| !added.excluded.contains(it) && !request.include.contains(it));
+    added.data.extend(request.include);
     ctx.print_error(&format!(
         "{} keeps a copy of {} from {}.",
         added.node_name,

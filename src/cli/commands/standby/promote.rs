@@ -3,11 +3,11 @@
 use super::{PATH, age, ask, fetch, find, names, normalize, services, watch};
 use crate::base::escape;
 use crate::cli::args::standby::Promote;
+use crate::cli::commands::binds;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::node::Node;
 use crate::model::engine::standby::Standby;
-use crate::model::volume::is_bind;
 
 pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError> {
     let name = normalize(&args.volume);
@@ -57,12 +57,9 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
         )));
     }
     ctx.print_error(&format!(
-        "The data is now on {to}. {from} keeps its old files until you remove them, and renames \
-         data directories to NAME.replaced-DATE-N."
+        "The data is now on {to}. {from} keeps its old files until you remove them."
     ))?;
-    if standby.data.iter().any(|it| is_bind(it)) {
-        ctx.print_error(&format!("Edit the files of the bind sources on {to} from now on."))?;
-    }
+    binds::explain_renames(&standby.data, from, to, ctx)?;
     services::wait_for_start(&standby, &standby.node_id, ctx)?;
     ctx.print_line(&name)
 }

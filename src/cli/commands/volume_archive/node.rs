@@ -9,6 +9,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::error_code::ErrorCode;
+use crate::model::volume::argument;
 
 /// How long an import waits for the leader to list a new volume. It then prints a warning.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -52,6 +53,7 @@ pub(super) fn choose(
         return Ok(Target { client, hostname, rivals, node_id, can_list: false, problem });
     }
     let listed: ClusterVolumeList = client.get("/skep/volumes")?;
+    crate::cli::commands::binds::check_not_meant(volume, &listed)?;
     let mut copies = listed.volumes;
     copies.retain(|copy| copy.name == volume);
     // A path is on the node of the innermost claim around it.
@@ -78,8 +80,10 @@ pub(super) fn choose(
     };
     if matches!(state.as_str(), "down" | "removed") {
         let has_claim = copies.iter().any(|copy| copy.claimed && copy.node_id == id);
-        let release =
-            format!(". After an import there, run 'skep volume release --to NODE {volume}'");
+        let release = format!(
+            ". After an import there, run 'skep volume release --to NODE {arg}'",
+            arg = argument(volume)
+        );
         return Err(plain(format!(
             "volume {volume:?} cannot be reached on {hostname}, which is {state}: choose another \
              node with --node{}",
@@ -103,7 +107,8 @@ impl Target {
         Some(if self.rivals.first()?.claimed {
             format!(
                 "WARNING: volume {volume:?} is claimed on {nodes}, so its services will not use \
-                 the copy on {hostname} until you run 'skep volume release --to {hostname} {volume}'"
+                 the copy on {hostname} until you run 'skep volume release --to {hostname} {arg}'",
+                arg = argument(volume)
             )
         } else {
             format!(

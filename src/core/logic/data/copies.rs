@@ -1,10 +1,10 @@
 //! The copies of a volume or bind source: which exist, whether the claimed one is safe to use, and
 //! how the claims pass from one to another.
 
-use super::{Catalog, VolumeRecord};
+use super::{Catalog, VolumeRecord, writes_data_to};
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
-use crate::model::local_data::{contains, overlaps};
+use crate::model::local_data::contains;
 use crate::model::node::Node;
 use crate::model::standby;
 use crate::model::volume::{argument, describe, is_bind};
@@ -109,6 +109,17 @@ impl Catalog<'_> {
         }
     }
 
+    /// Whether this is a bind source to which no service writes data. A removed one may have.
+    pub(crate) fn is_unwritten(&self, path: &str) -> bool {
+        is_bind(path)
+            && self.records(path).iter().filter(|it| contains(path, it.0)).all(|(path, record)| {
+                record.claims.iter().all(|claim| {
+                    self.service(&claim.service)
+                        .is_some_and(|it| !writes_data_to(&it.spec.task, path))
+                })
+            })
+    }
+
     /// What each node has to know: the copies that are claimed there, and those to set aside.
     pub(crate) fn claims_by_node(&self) -> BTreeMap<NodeId, Claims> {
         let (mut all, records) = (BTreeMap::<NodeId, Claims>::new(), self.records(""));
@@ -116,7 +127,8 @@ impl Catalog<'_> {
             let has_standby = self.standbys().iter().any(|it| it.covers(name));
             for (node, copy) in record.copies.iter().filter(|it| record.is_claimed_on(*it.0)) {
                 let has_standby = has_standby && self.has_level(standby::LEVEL, &[*node]);
-                let mut copy = ClaimedCopy { has_standby, ..*copy };
+                let is_unwritten = self.has_level(BIND_LEVEL, &[*node]) && self.is_unwritten(name);
+                let mut copy = ClaimedCopy { has_standby, is_unwritten, ..*copy };
                 // The target of a move gets its generation only once tasks may use its copy. An
                 // abort gives that generation to the source, and two copies with it would look like
                 // a lost switch.
@@ -129,10 +141,7 @@ impl Catalog<'_> {
                 all.entry(*node).or_default().insert(name.clone(), copy);
             }
             for node in &record.superseded {
-                let mut related = records.iter().filter(|(path, _)| overlaps(path, name));
-                if !related.any(|(_, other)| other.is_claimed_on(*node))
-                    && let Some(copy) = self.superseded_copy(name, record, *node)
-                {
+                if let Some(copy) = self.superseded_copy(name, record, *node) {
                     all.entry(*node).or_default().insert(name.clone(), copy);
                 }
             }

@@ -15,6 +15,9 @@ use crate::model::task::Task;
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_move::GROUP_MAX;
 
+/// A longer number in a name is not taken for a slot.
+const SLOT_DIGITS_MAX: usize = 7;
+
 /// One slot of a service.
 #[derive(Debug)]
 pub(crate) struct Member<'a> {
@@ -237,9 +240,10 @@ pub(crate) fn slots_for(spec: &ServiceSpec, name: &str) -> BTreeSet<u64> {
     let mut slots = BTreeSet::from_iter(of_image);
     for mount in named_mounts(&spec.task).filter(|_| !is_bind(name)) {
         if mount.is_per_slot() {
-            // The slot number may follow a digit of the template, as in `db2{{.Task.Slot}}`.
-            let runs = name.split(|it: char| !it.is_ascii_digit());
-            let numbers = runs.flat_map(|run| (0..run.len()).filter_map(|at| run.get(at..)));
+            // The template may have digits beside the slot number, as in `db2{{.Task.Slot}}`.
+            let ranges =
+                (0..name.len()).flat_map(|at| (1..=SLOT_DIGITS_MAX).map(move |n| at..at + n));
+            let numbers = ranges.filter_map(|range| name.get(range));
             slots.extend(numbers.filter_map(|number| number.parse::<u64>().ok()));
         } else if mount.name.contains("{{") {
             slots.insert(1);

@@ -3,12 +3,12 @@
 use super::candidates::{claimed_group, find};
 use crate::base::id::NodeId;
 use crate::base::units::bytes_size;
-use crate::logic::data::{Catalog, Group, named_mounts};
+use crate::logic::data::{Catalog, Group};
 use crate::model::engine::standby::StandbyRequest;
 use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::contains;
 use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, Standby, StandbyCommand};
-use crate::model::volume::{argument, describe, is_bind};
+use crate::model::volume::{argument, describe};
 
 /// A new standby leaves out read-only data that is larger than this, unless the user includes it.
 const READ_ONLY_BYTES_MAX: u64 = 256 << 20;
@@ -59,7 +59,9 @@ pub fn add_command(
     for root in added {
         let size = measure(holder, &root).and_then(|it| it.size).unwrap_or_default();
         let is_large = size.bytes > READ_ONLY_BYTES_MAX || size.is_partial;
-        if is_large && can_exclude && !is_wanted(&root) && is_read_only(catalog, &group, &root) {
+        // Only a writer claims a volume.
+        let is_read_only = catalog.is_unwritten(&root) || catalog.record(&root).claims.is_empty();
+        if is_large && can_exclude && !is_wanted(&root) && is_read_only {
             excluded.push(root);
         } else {
             needed = needed.saturating_add(size.bytes);
@@ -110,22 +112,4 @@ fn exclusions(
     }
     let all = old.iter().chain(exclude.iter().filter(|it| !old.contains(it)));
     Ok(all.filter(|it| !include.contains(it)).cloned().collect())
-}
-
-/// Whether no service writes to the data, also among those that were removed.
-fn is_read_only(catalog: &Catalog<'_>, group: &Group<'_>, root: &str) -> bool {
-    let mut tasks = group.members.iter().map(|member| &member.task);
-    if !is_bind(root) {
-        return catalog.record(root).claims.is_empty()
-            && !tasks.any(|task| {
-                named_mounts(&task.spec).any(|it| it.is_writable() && it.name_for(task) == root)
-            });
-    }
-    let written = tasks.flat_map(|task| &task.spec.container.mounts).filter(|it| !it.read_only);
-    // A record from before the upgrade does not say whether its removed service wrote.
-    let record = catalog.record(root);
-    !written.filter_map(|mount| mount.host_path()).any(|path| contains(root, &path))
-        && !catalog.records(root).iter().any(|(path, it)| it.is_written && contains(root, path))
-        && (record.generation > 0
-            || record.claims.iter().all(|it| catalog.service(&it.service).is_some()))
 }

@@ -59,6 +59,8 @@ engine! {
             claimed_by: Vec<String>,
             /// A task has used this claimed copy, so its node does not create it again.
             used: bool,
+            /// Services write data to this bind source.
+            written: bool,
             /// The user has given up this copy.
             released: bool,
             generation: u64,
@@ -95,6 +97,8 @@ engine! {
             digest: String,
             /// The latest modification time, in microseconds since 1970.
             modified: u64,
+            /// The same for the change time, which a file gets also when it is renamed.
+            changed: u64,
         }
     }
 

@@ -99,7 +99,7 @@ impl Volumes {
         };
         Err(RuntimeError::Volume(format!(
             "{name:?} {state} on this node: 'skep volume ls --binds' on a manager shows where the \
-             data of services is"
+             data of services is, and 'skep volume release' drops the claim on deleted data"
         )))
     }
 

@@ -25,6 +25,25 @@ fn configuration_follows_a_moved_service() {
     up("./extra.conf:/extra.conf:ro");
     assert_eq!(site.read("db", "/extra.conf"), "added");
     site.wait_on("db", PI2);
+
+    site.put(PI2, "~/app/app.conf", "edited on pi2");
+    for text in ["restarted", "restarted again"] {
+        site.put(PI1, "~/app/app.conf", text);
+        site.run("compose restart");
+        assert_eq!(site.read("db", "/app.conf"), text);
+    }
+    let files = site.path(PI2, "~/app").read_dir().unwrap().flatten();
+    let mut kept = Vec::from_iter(files.flat_map(|it| std::fs::read_to_string(it.path())));
+    kept.sort();
+    assert_eq!(
+        Vec::from_iter(kept.iter().map(|it| it.trim())),
+        ["added", "edited on pi2", "first", "restarted again"]
+    );
+
+    site.put(PI1, "~/app/app.conf", "edited before the move");
+    assert!(format!("{:?}", site.fails("volume move data pi1")).contains("write ./data"));
+    site.run("volume move ./data pi1");
+    assert_eq!(site.read("db", "/app.conf"), "edited before the move");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! `compose stop`, `start` and `restart`. They keep the definitions that the cluster has.
 
+use std::path::PathBuf;
+
 use super::project::{Deployed, closure, dependencies, key_of};
 use super::replicas;
 use crate::base::collections::BTreeSet;
@@ -11,12 +13,13 @@ use crate::cli::commands::stack::plan::Plan;
 use crate::cli::commands::stack::progress::Snapshot;
 use crate::cli::commands::stack::rollout::Rollout;
 use crate::cli::commands::stack::services::ServicePlan;
-use crate::cli::commands::stack::{load, order, remove, restarts};
+use crate::cli::commands::stack::{data_plan, load, order, remove, restarts};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::Defaults;
 use crate::model::engine::service::Service;
+use crate::model::local_data::DataLabels;
 
 /// The services, and the containers of each, that a timeout stops at once. The others wait.
 const CONCURRENT_STOPS_MAX: usize = 8;
@@ -115,7 +118,7 @@ pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Resu
     });
     let goal = if args.wait { Goal::Healthy } else { Goal::Started };
     startable(project, &names)?;
-    roll_out(ctx, &project.name, &names, DeployOptions { goal, ..<_>::default() })
+    roll_out(ctx, project, &names, DeployOptions { goal, ..<_>::default() })
 }
 
 pub(super) fn restart(
@@ -136,7 +139,7 @@ pub(super) fn restart(
         stop(ctx, &project.name, services, args.timeout)?;
     }
     let options = DeployOptions { goal: Goal::Started, recreated: names.clone(), ..<_>::default() };
-    roll_out(ctx, &project.name, &names, options)
+    roll_out(ctx, project, &names, options)
 }
 
 /// The full names of the selected services, which must have been created.
@@ -172,10 +175,17 @@ fn startable<'a>(
 /// Starts the services that are down or in `options.recreated`, in the order of their dependencies.
 fn roll_out(
     ctx: &mut Context,
-    project: &str,
+    deployed: &Deployed,
     names: &BTreeSet<String>,
     options: DeployOptions,
 ) -> Result<(), CliError> {
+    // A running container would keep the old files, and a later `up` would see no reason to restart it.
+    let is_stopped =
+        |name: &String| deployed.services.iter().any(|it| it.spec.name == *name && it.spec.stopped);
+    let starting =
+        names.iter().filter(|name| options.recreated.contains(*name) || is_stopped(name));
+    copy_configuration(deployed, &starting.cloned().collect(), ctx)?;
+    let project = &deployed.name;
     let options = DeployOptions { keep_definitions: true, ..options };
     let mut snapshot = Snapshot::fetch(&ctx.client, project)?;
     snapshot.services.retain(|it| names.contains(&it.spec.name));
@@ -196,4 +206,36 @@ fn roll_out(
     restarts::add(&mut services, &snapshot, defaults, &options);
     let plan = Plan { stack: project.to_owned(), defaults, services, ..Plan::default() };
     Rollout::new(&plan, &options).run(ctx)
+}
+
+/// Brings edits in the project folder to those of the services that run on other nodes.
+fn copy_configuration(
+    project: &Deployed,
+    names: &BTreeSet<String>,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let Some(file) = project.file.as_ref().filter(|_| !ctx.client.is_remote()) else {
+        return Ok(());
+    };
+    let plan_service = |current: &Service| {
+        let mut plan =
+            ServicePlan { is_skipped: !names.contains(&current.spec.name), ..<_>::default() };
+        let binds = DataLabels::read(&current.spec.labels).binds.into_iter().map(PathBuf::from);
+        plan.desired.local_paths = binds.filter(|path| path.starts_with(&file.directory)).collect();
+        plan.desired.spec = current.spec.clone();
+        plan
+    };
+    let mut services = Vec::from_iter(project.services.iter().map(plan_service));
+    services.retain(|service| !service.desired.local_paths.is_empty());
+    if services.iter().all(|service| service.is_skipped) {
+        return Ok(());
+    }
+    let mut plan = data_plan::fetch(&ctx.client, &services, &<_>::default())?;
+    for (service, data) in services.iter().zip(&plan.services).filter(|it| !it.0.is_skipped) {
+        let warn =
+            |warning| ctx.print_error(&format!("WARNING: service {}: {warning}", service.name()));
+        data.warnings.iter().try_for_each(warn)?;
+    }
+    plan.copies.retain(|copy| names.contains(&copy.service));
+    data_plan::copy_files(&plan, ctx)
 }

@@ -105,14 +105,19 @@ impl Planner<'_> {
             if catalog.record(path).copies.contains_key(&node)
                 && self.status(path, node).is_some_and(|it| !it.exists)
             {
+                let has_standby = catalog.standbys().iter().any(|it| it.can_replace(path));
+                let standby =
+                    has_standby.then(|| format!(". Or {}", catalog.relocation(path, node, None)));
                 let other = content.first().map(|it| catalog.node_name(*it)).map(|other| {
                     format!(
                         ". To use the files on {other}, run 'skep volume release --to {other} {}'",
                         argument(path)
                     )
                 });
-                service
-                    .refuse(&(Mismatch::Missing.explain(path, &host) + &other.unwrap_or_default()));
+                service.refuse(
+                    &(Mismatch::Missing.explain(path, &host)
+                        + &standby.or(other).unwrap_or_default()),
+                );
             } else if !is_compared
                 && content.iter().any(|other| *other != node)
                 && !self.can_deliver(found)

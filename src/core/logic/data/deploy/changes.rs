@@ -138,6 +138,7 @@ impl Planner<'_> {
                 Some(other) if own_claim(self.catalog, &other.name, &new.task).is_none() => {
                     hidden(&name, &other.target)
                 }
+                _ if is_bind(&name) && record.generation > 0 && !record.is_written => continue,
                 _ if !record.image_path.is_empty() || (has_slots && !is_bind(&name)) => continue,
                 _ => format!(
                     "the service does not get the data that it had in {name} on {} before it was removed",

@@ -52,7 +52,7 @@ impl Planner<'_> {
             (Some(here), Some(there)) if here.digest == there.digest => return false,
             _ if !self.is_configuration(path) => (
                 "services can write to it",
-                "mount it read-only if it is configuration, or else rename the outdated files here",
+                "make all its mounts read-only if it is configuration, or else use the files there",
             ),
             _ if !statuses.contains_key(&node) => {
                 ("that node does not respond", "deploy again later")
@@ -61,7 +61,7 @@ impl Planner<'_> {
                 ("the cluster is not upgraded", "edit it there")
             }
             (Some(_), _) if is_empty => return true,
-            (Some(here), Some(there)) if here.modified > there.modified => return true,
+            (Some(here), Some(there)) if here.changed > there.modified => return true,
             (Some(_), Some(_)) => (
                 "that copy was changed later",
                 "to replace it, 'touch' the path here and deploy again",

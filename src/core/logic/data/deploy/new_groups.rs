@@ -68,8 +68,10 @@ impl Planner<'_> {
                 .filter(|it| is_bind(&it.name) && !it.service.is_relative(&it.name));
             paths.filter(|it| self.status(&it.name, node).is_some_and(|it| it.exists)).count()
         };
-        let (is_local, is_prepared) =
-            (placement.refers_to_host(), self.nodes().any(|it| count_prepared(it) > 0));
+        let (is_local, is_prepared) = (
+            placement.refers_to_host(),
+            self.nodes().any(|it| placement.admits(it) && count_prepared(it) > 0),
+        );
         let has_bind = placement.found.iter().any(|it| is_bind(&it.name));
         // Without a bind to claim, the choice needs a leader that knows its label.
         let has_effect = has_bind || self.catalog.has_level(BIND_LEVEL, &[]);

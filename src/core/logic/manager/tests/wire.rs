@@ -585,7 +585,7 @@ fn level_9_messages() {
         stamp: Stamp { id: 300, generation: 2 },
         generation: 3,
         has_standby: true,
-        superseded_by: None,
+        ..<_>::default()
     };
     let claims = Some([("data".to_owned(), claimed)].into());
     let sent = Assignments { claims, ..assignments(sample::task()) };
@@ -647,7 +647,10 @@ fn level_11_messages() {
     }));
 
     let stamp = Stamp { id: 300, generation: 2 };
-    let claims = [(path.clone(), ClaimedCopy { stamp, superseded_by: Some(12), ..<_>::default() })];
+    let claims = [(
+        path.clone(),
+        ClaimedCopy { stamp, superseded_by: Some(12), is_unwritten: true, ..<_>::default() },
+    )];
     let sent = Assignments { claims: Some(claims.into()), ..assignments(sample::task()) };
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
 

@@ -67,10 +67,11 @@ pub(super) fn check_release(data: &Catalog<'_>, name: &str) -> Result<(), String
         .find(|it| it.can_replace(name) && data.store.node(it.node).is_some())
     {
         Some(record) => Err(format!(
-            "{} has a standby on {}: use that copy with 'skep volume promote {name}', or first \
-             delete it with 'skep volume standby rm {name}'",
+            "{} has a standby on {}: use that copy with 'skep volume promote {arg}', or first \
+             delete it with 'skep volume standby rm {arg}'",
             describe(name),
-            data.node_name(record.node)
+            data.node_name(record.node),
+            arg = argument(name)
         )),
         None => Ok(()),
     }
@@ -95,7 +96,10 @@ pub(super) fn check_intact(data: &Catalog<'_>, name: &str, from: NodeId) -> Resu
     let records = data.standbys().iter().filter(|it| it.can_replace(name));
     let damage = records.flat_map(|it| &it.copied.data).find_map(|it| data.problem(it, from));
     damage.map_or(Ok(()), |it| {
-        Err(format!("{it}. 'skep volume promote {name}' uses the standby of both volumes instead"))
+        Err(format!(
+            "{it}. 'skep volume promote {arg}' uses the standby of both volumes instead",
+            arg = argument(name)
+        ))
     })
 }
 

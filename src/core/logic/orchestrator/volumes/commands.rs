@@ -14,7 +14,7 @@ use crate::logic::orchestrator::{moves, standby};
 use crate::model::name::Name;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::service::Service;
-use crate::model::volume::{Claim, ClaimCommand, describe, is_bind};
+use crate::model::volume::{Claim, ClaimCommand, argument, describe, is_bind};
 use crate::model::volume_copy::Stamp;
 use crate::model::volume_move::{Phase, VolumeMove};
 
@@ -204,7 +204,11 @@ fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     let Some(current) = unpublished.filter(|it| !is_stranded(it)) else {
         return Ok(());
     };
-    Err(format!("{}: first run 'skep volume move --cancel {name}'", current.describe(name)))
+    Err(format!(
+        "{}: first run 'skep volume move --cancel {arg}'",
+        current.describe(name),
+        arg = argument(name)
+    ))
 }
 
 /// The claimed nodes other than `kept` whose copies cannot be used, or else those that no task uses.

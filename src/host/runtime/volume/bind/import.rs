@@ -10,16 +10,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::Obstacle;
-use super::publish::{Previous, create_staging, rename, staging_name};
+use super::publish::{Previous, add_missing, create_staging, set_differences_aside, staging_name};
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
 use crate::host::runtime::volume::archive::{ImportError, ImportMode, extract};
 use crate::host::runtime::volume::claims::new_stamp;
 use crate::host::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree};
 use crate::host::runtime::{copyup, data_status, data_version};
-
-/// The suffix of the one version that [`ImportMode::Update`] keeps.
-const PREVIOUS_SUFFIX: &str = ".skep-previous";
 
 impl Volumes {
     pub(in crate::host::runtime::volume) fn import_bind(
@@ -83,6 +80,9 @@ impl Volumes {
         path: &Path,
         mode: ImportMode,
     ) -> Result<(), RuntimeError> {
+        if mode == ImportMode::Update && !staged.starts_with(path) {
+            return self.update_bind(name, staged, path);
+        }
         let is_claimed = self.claim(name).is_some_and(|it| it.superseded_by.is_none());
         let stamp = if mode == ImportMode::Update {
             self.index.stamp(name)
@@ -95,24 +95,36 @@ impl Volumes {
             None
         };
         if staged.starts_with(path) {
-            for entry in fs::read_dir(staged).context("list", staged)? {
-                let entry = entry.context("list", staged)?;
-                fs::rename(entry.path(), path.join(entry.file_name())).context("fill", path)?;
-            }
+            add_missing(path, staged)?;
             copyup::copy_owner_and_mode(staged, path)?;
             copyup::sync(path)?;
             let inode = path.metadata().context("inspect", path)?.ino();
             return self.set_bind_stamp(name, stamp.map(|it| (it, inode)));
         }
-        if let (Previous::SetAside(aside), ImportMode::Update) =
-            (self.publish_bind(name, staged, stamp)?, mode)
+        self.publish_bind(name, staged, stamp).map(drop)
+    }
+
+    /// Replaces configuration that tasks may have mounted. The old files are set aside, unless they
+    /// are an unchanged copy from the previous update.
+    fn update_bind(&self, name: &str, staged: &Path, path: &Path) -> Result<(), RuntimeError> {
+        let [old, new] = [path, staged].map(|it| data_version::read(it).map(|it| it.digest));
+        let last = new.and_then(|new| self.updated_binds.lock().insert(name.to_owned(), new));
+        let aside = if path.is_dir() && staged.is_dir() {
+            let modified =
+                staged.metadata().and_then(|it| it.modified()).context("inspect", staged)?;
+            let aside = set_differences_aside(path, staged, &[])?;
+            add_missing(path, staged)?;
+            copyup::copy_owner_and_mode(staged, path)?;
+            File::open(path).and_then(|it| it.set_modified(modified)).context("update", path)?;
+            aside
+        } else if let Previous::SetAside(aside) =
+            self.publish_bind(name, staged, self.index.stamp(name))?
         {
-            let mut previous = path.to_owned();
-            previous.as_mut_os_string().push(PREVIOUS_SUFFIX);
-            remove_tree(&previous)?;
-            rename(&aside, &previous)?;
-        }
-        Ok(())
+            aside
+        } else {
+            return Ok(());
+        };
+        if last.is_some() && old == last { remove_tree(&aside) } else { Ok(()) }
     }
 }
 

@@ -1,21 +1,24 @@
 //! Bind sources that hold a service's data.
 //!
 //! `stamps` identifies this node's copies, `publish` puts new files at a path, `import` does that
-//! for an archive, and `superseded` renames a copy that services have left.
+//! for an archive and `originals` for a move, and `superseded` renames a copy that services have left.
 //!
 //! **Invariant:** the user's files are renamed, never deleted or overwritten. A path may be on a
 //! file system that hangs, so no lock that other data needs is held while it is accessed.
 
 mod import;
+mod originals;
 pub(super) mod publish;
 mod stamps;
 mod superseded;
 
 use std::fs::Metadata;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::Volumes;
+use crate::host::os::clock;
 use crate::host::os::mount_table::{self, resolve};
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::fs_timeout;
@@ -51,6 +54,13 @@ pub(super) fn locate(name: &str) -> Result<(PathBuf, Option<Metadata>), RuntimeE
         };
         Ok((resolve(path), status))
     })
+}
+
+/// An inode number that is mixed with the disk and the running kernel, because two disks that were
+/// filled alike use the same numbers.
+fn local_inode(status: &Metadata) -> u64 {
+    let disk = format!("{} {}", clock::boot_id().unwrap_or_default(), status.dev());
+    status.ino() ^ (u64::from(crc32fast::hash(disk.as_bytes())) << 32)
 }
 
 impl Volumes {

@@ -3,6 +3,7 @@
 //! The files are staged in a hidden directory beside the path, so that one rename publishes them on
 //! any disk. A symbolic link stays, and its target is replaced.
 
+use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -23,8 +24,8 @@ use crate::model::volume_copy::Stamp;
 pub(crate) enum Previous {
     /// Nothing, or an empty directory.
     Nothing,
-    /// The same files, which stay in place.
-    Identical,
+    /// Files that stay in place.
+    Kept,
     /// Other files, which now have this path.
     SetAside(PathBuf),
 }
@@ -59,7 +60,7 @@ impl Volumes {
             };
             if are_identical(&path, staged) {
                 copyup::sync(&path)?;
-                return store_stamp(&path).map(|()| Previous::Identical);
+                return store_stamp(&path).map(|()| Previous::Kept);
             }
             let is_in_the_way = status.is_some() && fs::remove_dir(&path).is_err();
             let aside = is_in_the_way.then(|| set_aside(&path)).transpose()?;
@@ -119,6 +120,38 @@ pub(crate) fn set_aside(path: &Path) -> Result<PathBuf, RuntimeError> {
     rename(path, &aside)?;
     log::warn!("keeping the previous {path:?} of this node as {aside:?}");
     Ok(aside)
+}
+
+/// Moves the entries that `staged` does not have alike to a new directory, and returns its path.
+/// Those whose names start with one of `kept` stay. The directory itself stays for its mounts.
+pub(super) fn set_differences_aside(
+    path: &Path,
+    staged: &Path,
+    kept: &[&str],
+) -> Result<PathBuf, RuntimeError> {
+    let aside = path.with_file_name(unused_name(path));
+    for entry in entries(path)? {
+        let is_kept = kept.iter().any(|it| entry.to_string_lossy().starts_with(it));
+        if !is_kept && !are_identical(&path.join(&entry), &staged.join(&entry)) {
+            create_user_dir(&aside)?;
+            copyup::copy_owner_and_mode(path, &aside)?;
+            rename(&path.join(&entry), &aside.join(&entry))?;
+        }
+    }
+    Ok(aside)
+}
+
+/// Moves the entries of `staged` that a directory lacks into it.
+pub(super) fn add_missing(path: &Path, staged: &Path) -> Result<(), RuntimeError> {
+    let mut missing =
+        entries(staged)?.into_iter().filter(|it| path.join(it).symlink_metadata().is_err());
+    missing.try_for_each(|entry| rename(&staged.join(&entry), &path.join(&entry)))
+}
+
+fn entries(path: &Path) -> Result<Vec<OsString>, RuntimeError> {
+    let names =
+        fs::read_dir(path).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
+    names.context("list", path)
 }
 
 /// Renames durably.

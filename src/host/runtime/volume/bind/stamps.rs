@@ -5,13 +5,14 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use super::locate;
+use super::{local_inode, locate};
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::host::disk::state_file;
 use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::volume::claims::{StoredStamp, new_stamp};
 use crate::host::runtime::volume::{Volumes, failed};
+use crate::host::runtime::{data_status, fs_timeout};
 use crate::model::encoding::wire::Kind;
 use crate::model::host_path::may_hold_data;
 use crate::model::service::Mount;
@@ -66,12 +67,18 @@ impl Volumes {
     pub(in crate::host::runtime) fn stamp_binds(&self, names: &[String]) {
         for name in names {
             let Ok((_, Some(status))) = locate(name) else { continue };
+            let found = fs_timeout::access(name, |path| data_status::inspect(path, false));
+            let inode = if found.is_ok_and(|it| !it.is_network) {
+                local_inode(&status)
+            } else {
+                status.ino()
+            };
             let stored = self.edit_bind_stamps(&|stamps| {
                 let (claim, node) = (self.claim(name).unwrap_or_default(), self.node_id());
                 if claim.superseded_by.is_none() {
                     let found = stamps.get(name).map_or_else(new_stamp, |it| it.0.on(node));
                     let stamp = claim.raise(found).unwrap_or(found);
-                    stamps.insert(name.clone(), (StoredStamp { stamp, node }, status.ino()));
+                    stamps.insert(name.clone(), (StoredStamp { stamp, node }, inode));
                 }
             });
             log_err_chain!(warn, stored, "cannot store the stamp of {name:?}");

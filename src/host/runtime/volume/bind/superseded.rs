@@ -6,12 +6,13 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use super::locate;
 use super::publish::set_aside;
+use super::{local_inode, locate};
 use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::volume::{Tasks, Volumes};
 use crate::host::runtime::{data_status, fs_timeout};
 use crate::model::local_data::overlaps;
+use crate::model::volume::argument;
 
 impl Volumes {
     /// Sets the superseded copies aside. Returns a warning for each one that stays.
@@ -26,9 +27,11 @@ impl Volumes {
             {
                 warnings.push(format!(
                     "{name:?} is outdated, because its services now use the copy on another node. \
-                     skep has not renamed it ({}): rename, empty or remove it, and back up the live \
-                     data with 'skep volume export {name}' on a manager",
-                    err.full_text()
+                     skep has not renamed it ({}): move them back, or rename, empty or remove it. \
+                     Back up the live \
+                     data with 'skep volume export {arg}' on a manager",
+                    err.full_text(),
+                    arg = argument(name)
                 ));
             }
         }
@@ -46,8 +49,9 @@ impl Volumes {
         let Some(live_inode) = self.superseded_by(name) else { return Ok(()) };
         let (path, status) = locate(name)?;
         let found = fs_timeout::access(name, |path| data_status::inspect(path, false))?;
-        let is_outdated =
-            status.is_some_and(|it| it.ino() != live_inode && (it.is_dir() || it.len() > 0));
+        let is_outdated = status.is_some_and(|it| {
+            ![it.ino(), local_inode(&it)].contains(&live_inode) && (it.is_dir() || it.len() > 0)
+        });
         if is_outdated && found.has_content && !found.is_network {
             let mut claims = self.current_claims().into_iter();
             let live =

@@ -108,7 +108,7 @@ impl Volumes {
         create_staging(&beside)?;
         // Two mounts of one file system have the same device number, but allow no rename.
         if fs::rename(&beside, probe).is_ok() {
-            return Ok(self.publish_bind(name, staged, Some(stamp)).map(drop)?);
+            return Ok(self.publish_moved_bind(name, staged, stamp).map(drop)?);
         }
         let [tree, copy] = [staged, &data].map(|it| Tree::default().with(name, it.to_owned()));
         let disk = File::open(&beside).context("open", &beside)?;
@@ -116,7 +116,7 @@ impl Volumes {
             rounds::copy(&tree, &mut Applier::new(&copy, Space::unsized_copy(&disk, 0)))
                 .and_then(|()| links::join(&copy))
                 .and_then(|()| copy.sync())
-                .and_then(|()| Ok(self.publish_bind(name, &data, Some(stamp))?));
+                .and_then(|()| Ok(self.publish_moved_bind(name, &data, stamp)?));
         log_err_chain!(warn, remove_tree(&beside), "cannot clean up after a promotion");
         published.map(drop)
     }

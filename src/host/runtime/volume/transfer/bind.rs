@@ -30,11 +30,7 @@ impl Session<'_> {
         let data = staging.join(DATA_DIR);
         if data.try_exists().context("inspect", &data)? {
             self.check_name_is_free()?;
-            self.remember(Memory::Published(volumes.publish_bind(
-                self.name,
-                &data,
-                Some(stamp),
-            )?));
+            self.remember(Memory::Published(volumes.publish_moved_bind(self.name, &data, stamp)?));
         } else if volumes.index.stamp(self.name).is_none_or(|it| it.id != stamp.id) {
             return Err(refusal(&format!("the verified copy in {staging:?} was deleted")));
         }
@@ -52,7 +48,7 @@ impl Session<'_> {
         self.volumes.with_bind_locked(self.name, || {
             let path = locate(self.name)?.0;
             // On a shared file system, the source's tasks use the published files.
-            if *previous != Previous::Identical && !data_status::inspect(&path, false)?.is_network {
+            if *previous != Previous::Kept && !data_status::inspect(&path, false)?.is_network {
                 set_aside(&path)?;
                 if let Previous::SetAside(aside) = previous {
                     rename(aside, &path)?;

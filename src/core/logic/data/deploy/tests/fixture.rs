@@ -195,9 +195,11 @@ impl World {
                 host,
                 ref version @ ..,
             ] => {
-                let version = version
-                    .first()
-                    .map(|it| DataVersion { digest: (*it).into(), modified: it.parse().unwrap() });
+                let version = version.first().map(|it| DataVersion {
+                    digest: (*it).into(),
+                    modified: it.parse().unwrap(),
+                    changed: it.parse().unwrap(),
+                });
                 let (has_content, is_network) =
                     (kind == "content" || version.is_some(), kind == "network");
                 let status = DataStatus {

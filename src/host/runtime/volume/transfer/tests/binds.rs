@@ -224,7 +224,7 @@ fn only_an_unused_superseded_copy_is_set_aside() {
 }
 
 #[test]
-fn an_update_keeps_the_stamp_and_one_previous_version() {
+fn an_update_keeps_the_stamp_and_the_users_edits() {
     for (file, entry) in [("data/file", "."), ("data", "data")] {
         let [source, mut target] = pair("bind-update", file);
         let import = |target: &Node, text, mode| {
@@ -246,9 +246,12 @@ fn an_update_keeps_the_stamp_and_one_previous_version() {
         target.claim(ClaimedCopy::default());
         let (stamp, first) = (target.stamp().unwrap(), version(&target).unwrap());
         target.claim(ClaimedCopy { stamp, ..<_>::default() });
+        target.put(file, "edited");
         ["b", "c"].into_iter().for_each(|it| import(&target, it, ImportMode::Update).unwrap());
-        assert_eq!(target.listing(), ["data.skep=b", "data=c"]);
-        assert_eq!((target.stamp(), version(&target)), (Some(stamp), version(&source)));
+        assert_eq!(target.listing(), ["data.replaced=edited", "data=c"]);
+        let [copy, original] =
+            [&target, &source].map(|it| version(it).map(|it| (it.digest, it.modified)));
+        assert_eq!((target.stamp(), copy), (Some(stamp), original));
         assert_ne!(version(&target).unwrap().digest, first.digest);
 
         fs::File::create(target.disk(file)).unwrap().set_len((16 << 20) + 1).unwrap();
@@ -259,4 +262,38 @@ fn an_update_keeps_the_stamp_and_one_previous_version() {
         assert_ne!(target.stamp(), Some(stamp));
         target.start(NEW_TASK, true).unwrap();
     }
+}
+
+#[test]
+fn an_empty_copy_displaces_only_data_that_services_write() {
+    for (is_unwritten, expected) in
+        [(true, &["data=films"][..]), (false, &["data.replaced=films", "data="])]
+    {
+        let [source, target] = pair("bind-empty", "data/file");
+        fs::remove_file(source.disk("data/file")).unwrap();
+        target.enter().put("data/file", "films");
+        target.claim(ClaimedCopy::default());
+        [false, true].into_iter().for_each(|is_final| copy(&source, &target, is_final).unwrap());
+        let stamp = Stamp::of_move(1, &target.name);
+        target.enter().claim(ClaimedCopy { stamp, is_unwritten, ..<_>::default() });
+        target.request(1, Operation::Publish).unwrap();
+        assert_eq!(target.listing(), expected);
+        target.start(NEW_TASK, true).unwrap();
+    }
+}
+
+#[test]
+fn a_project_folder_keeps_its_name_and_its_compose_file() {
+    let [source, target] = pair("bind-project", "data/file");
+    source.put("data/compose.yaml", "old");
+    for file in ["compose.yaml", "file", "file-wal"] {
+        target.put(&format!("data/{file}"), "own");
+    }
+    let inode = target.disk("data").metadata().unwrap().ino();
+    [false, true].into_iter().for_each(|is_final| copy(&source, &target, is_final).unwrap());
+    target.enter().request(1, Operation::Publish).unwrap();
+    assert_eq!(target.listing(), ["data.replaced=own", "data=one"]);
+    assert_eq!(target.disk("data").metadata().unwrap().ino(), inode);
+    assert_eq!(fs::read_to_string(target.disk("data/compose.yaml")).unwrap(), "own");
+    assert!(!target.disk("data/file-wal").exists());
 }

@@ -1,0 +1,68 @@
+//! Publishes the copy of a move or a promotion on a node that may still have the user's originals.
+//!
+//! Files that no service writes to stay if they are newer than the copy, or if the copy is only the
+//! empty directory that stood in for them. A project folder keeps its name and its own files.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use super::publish::{Previous, add_missing, set_differences_aside};
+use super::{Obstacle, locate};
+use crate::host::runtime::error::RuntimeError;
+use crate::host::runtime::volume::Volumes;
+use crate::host::runtime::{data_status, data_version};
+use crate::model::volume_copy::Stamp;
+
+/// The leader sends the claim just before its request, on another connection. Without the claim
+/// after this many polls, the node treats the copy as data that services write.
+const CLAIM_POLLS_MAX: usize = 50;
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How the names of the files begin that belong to a project folder itself.
+const PROJECT_FILES: [&str; 4] = ["compose.", "docker-compose.", ".env", ".git"];
+
+impl Volumes {
+    /// Like [`Self::publish_bind`].
+    pub(in crate::host::runtime::volume) fn publish_moved_bind(
+        &self,
+        name: &str,
+        staged: &Path,
+        stamp: Stamp,
+    ) -> Result<Previous, RuntimeError> {
+        let (path, Some(status)) = locate(name)? else {
+            return self.publish_bind(name, staged, Some(stamp));
+        };
+        let store_stamp = || self.set_bind_stamp(name, Some((stamp, status.ino())));
+        let versions = data_version::read(&path).zip(data_version::read(staged));
+        let is_newer = versions.is_some_and(|(own, copy)| own.modified > copy.modified);
+        let is_better = data_status::inspect(&path, false)?.has_content
+            && (is_newer || !data_status::inspect(staged, false)?.has_content);
+        // Without a stamp, the files have never been those of the service.
+        if is_better && self.index.stamp(name).is_some() && self.is_unwritten(name, stamp) {
+            return store_stamp().map(|()| Previous::Kept);
+        }
+        if !staged.is_dir() || self.obstacle(&path)? != Some(Obstacle::Project) {
+            return self.publish_bind(name, staged, Some(stamp));
+        }
+        self.with_bind_locked(name, || {
+            // The stamp separates the two steps, so that both are safe to repeat.
+            if self.index.stamp(name).is_none_or(|it| it.id != stamp.id) {
+                set_differences_aside(&path, staged, &PROJECT_FILES)?;
+                store_stamp()?;
+            }
+            add_missing(&path, staged)?;
+            Ok(Previous::Kept)
+        })
+    }
+
+    fn is_unwritten(&self, name: &str, stamp: Stamp) -> bool {
+        for _ in 0..CLAIM_POLLS_MAX {
+            if let Some(claim) = self.claim(name).filter(|it| it.stamp.id == stamp.id) {
+                return claim.is_unwritten;
+            }
+            std::thread::sleep(CLAIM_POLL_INTERVAL);
+        }
+        false
+    }
+}
