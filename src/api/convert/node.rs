@@ -13,6 +13,7 @@ use crate::model::engine::task::{
 use crate::model::node::{Availability, Node, NodeState, Role};
 use crate::model::resource::Generic;
 use crate::model::security::pem;
+use crate::model::status::OUTBOUND_ONLY;
 
 use super::int;
 
@@ -66,7 +67,7 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
         status: json::NodeStatus {
             state: state.as_str().to_owned(),
             message: description.outbound_only.map_or_else(String::new, |lan| {
-                format!("outbound-only, relayed by the managers; its own address is {}", lan.ip())
+                format!("{OUTBOUND_ONLY}, relayed by the managers; its own address is {}", lan.ip())
             }),
             addr: node.address.clone(),
         },

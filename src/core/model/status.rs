@@ -13,6 +13,9 @@ use super::task::{TaskState, TaskStatus};
 use super::volume_copy::Mismatch;
 use crate::base::time::Wall;
 
+/// How the status message of a node behind NAT begins.
+pub const OUTBOUND_ONLY: &str = "outbound-only";
+
 const HELD: &str = "held after a restore: ";
 const AWAITS_IMAGE: &str = "pulling the image";
 const AWAITS_DATA: &str = "waiting for its data";
@@ -173,6 +176,13 @@ impl engine::task::TaskStatus {
     #[must_use]
     pub fn awaits_data(&self) -> bool {
         self.message == AWAITS_DATA
+    }
+}
+
+impl engine::node::Node {
+    #[must_use]
+    pub fn is_outbound_only(&self) -> bool {
+        self.status.message.contains(OUTBOUND_ONLY)
     }
 }
 

@@ -405,11 +405,52 @@ mixed_joins() {
   [ "$old_level" -lt 5 ] || assert_volume_moves 2 1 2 1
 }
 
+# Deploys the stack with a CLI.   usage: deploy_stack BINARY MANAGER
+deploy_stack() {
+  SKEP_HOST=unix://$swarm_dir/$2/exec/skep.sock "$1" stack deploy --detach=false -c "$swarm_dir/compose.yaml" app
+}
+
+stack_tasks() { on 1 stack ps -q --no-trunc -f desired-state=running app | sort; }
+
+# Each CLI deploys a stack with a bind through each manager, and no task restarts.
+mixed_deploys() {
+  local tasks step binary manager
+  say "== deploys between releases"
+  start_nodes 3 "$OLD"
+  swarm_init manager worker
+  load_nginx_image >/dev/null
+  cat >"$swarm_dir/compose.yaml" <<'YAML'
+x-base: &base {image: "nginx:local", command: [/bin/busybox, sleep, "1000"], stop_signal: KILL}
+services:
+  db: {<<: *base, volumes: ["./files:/files", "rows:/rows"]}
+  reader: {<<: *base, volumes: ["rows:/rows:ro"]}
+volumes: {rows: {}}
+YAML
+  deploy_stack "$OLD" 1 >/dev/null
+  on 1 exec app_db.1 /bin/busybox touch /files/kept
+  tasks=$(stack_tasks)
+  for step in 2 1 3; do
+    replace_binary $step "$NEW" >/dev/null
+    swarm_ready 3
+    for binary in "$OLD" "$NEW"; do
+      for manager in 1 2; do deploy_stack "$binary" $manager >/dev/null; done
+    done
+    [ "$(stack_tasks)" = "$tasks" ] || die "a deploy has replaced a task after the upgrade of pi$step"
+  done
+  on 1 upgrade --finalize
+  deploy_stack "$NEW" 1 >/dev/null
+  [ "$(stack_tasks)" = "$tasks" ] || die "a deploy has replaced a task at the new level"
+  on 1 volume move "$swarm_dir/files" pi3 >/dev/null
+  on 1 exec app_db.1 /bin/busybox test -e /files/kept || die "the bind has lost its file"
+}
+
 for release in "$@"; do
   OLD=$(realpath -e "${release#*=}")
   # Release 0.1.0 lacks this option.
   old_level=$("$OLD" --feature-level 2>/dev/null) || old_level=1
   say "== from ${release%%=*} at feature level $old_level to level $new_level"
+  # Release 0.1.0 has no stacks.
+  if [ "$old_level" -ge 6 ]; then (mixed_deploys); fi
   (mixed_joins)
   (rolling_upgrade false manager worker)
   (rolling_upgrade true manager manager worker)

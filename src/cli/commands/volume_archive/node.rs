@@ -38,6 +38,8 @@ pub(super) fn choose(
     is_import: bool,
 ) -> Result<Target, CliError> {
     let Info { name: hostname, swarm, .. } = client.brief_info()?;
+    let requested =
+        requested.map(|node| if node == "self" { swarm.node_id.as_str() } else { node });
     if !swarm.control_available || !swarm.error.is_empty() {
         if let Some(node) = requested.filter(|node| *node != hostname && *node != swarm.node_id) {
             return Err(plain(format!(

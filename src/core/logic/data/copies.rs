@@ -150,7 +150,7 @@ impl Catalog<'_> {
     }
 
     /// A node's old copy of a bind source, once the claimed node has stored a newer generation and no
-    /// move can fall back to it. A copy without a generation is a new import.
+    /// move can fall back to it. An import there drops the stamp.
     fn superseded_copy(
         &self,
         name: &str,
@@ -161,7 +161,7 @@ impl Catalog<'_> {
         let holder = record.claims.first()?.node;
         let live = self.reported(holder, name).filter(|_| self.problem(name, holder).is_none())?;
         let copy = ClaimedCopy { stamp, superseded_by: Some(live.inode), ..<_>::default() };
-        (1..live.stamp.generation).contains(&stamp.generation).then_some(copy)
+        (stamp.generation < live.stamp.generation).then_some(copy)
     }
 }
 

@@ -58,8 +58,8 @@ fn a_moved_directory_is_set_aside_once_the_move_has_ended() {
         swarm.advance_to(Phase::Completed);
         swarm.assert_runs_on(&["db"], "pi2");
         assert_eq!(swarm.sets_aside(path), is_data, "{path}");
-        swarm.describe(1, vec![copy(path, 13, 0)], &[]);
-        assert!(!swarm.sets_aside(path), "a later import stays");
+        swarm.describe(1, vec![copy(path, 12, 0)], &[]);
+        assert_eq!(swarm.sets_aside(path), is_data, "before its first generation");
     }
 }
 

@@ -663,6 +663,7 @@ fn level_11_messages() {
 
     let mut record = VolumeRecord::default();
     record.set_written(true);
+    record.set_chosen_at(301);
     record.release(NodeId::new(2));
     record.supersede(NodeId::new(2));
     let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);

@@ -164,23 +164,7 @@ impl World {
                 Arc::make_mut(&mut self.view.services[0]).update_status =
                     Some(Hold::Changed.encode(Wall(0)))
             }
-            ["runs", name, ref words @ ..] => {
-                let id = self.view.services.len() as u128 + 1;
-                let service =
-                    Service { spec: service(&words.join(" ")).0, ..fixture::service(id, "a") };
-                let mut task = Task {
-                    id: TaskId::new(id),
-                    node: Some(node(name).id),
-                    ..sample_task(&service, 1)
-                };
-                task.status.state = if words.contains(&"scheduled") {
-                    TaskState::Complete
-                } else {
-                    TaskState::Running
-                };
-                self.view.services.push(service.into());
-                self.view.tasks.push(task.into());
-            }
+            ["runs", name, ref words @ ..] => self.add_service(name, words),
             [
                 kind @ ("claim" | "used" | "copy" | "released" | "image"),
                 name,
@@ -214,6 +198,17 @@ impl World {
             }
             _ => panic!("unknown fact {fact}"),
         }
+    }
+
+    fn add_service(&mut self, name: &str, words: &[&str]) {
+        let id = self.view.services.len() as u128 + 1;
+        let service = Service { spec: service(&words.join(" ")).0, ..fixture::service(id, "a") };
+        let mut task =
+            Task { id: TaskId::new(id), node: Some(node(name).id), ..sample_task(&service, 1) };
+        task.status.state =
+            if words.contains(&"scheduled") { TaskState::Complete } else { TaskState::Running };
+        self.view.services.push(service.into());
+        self.view.tasks.push(task.into());
     }
 
     fn add_copy(&mut self, kind: &str, name: &str, host: &str, owners: &[&str]) {

@@ -179,6 +179,15 @@ fn changes_that_endanger_data_are_refused() {
         ),
         ("a /s", "runs gone a /s listed:/s, claim /s gone a", "W release --to NODE /s'"),
         ("a /s", "runs old-n3 a /s listed:/s, claim /s old-n3 a", "W release --to n3 /s'"),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn second_writers_renames_and_doubtful_mounts_are_reported() {
+    let image = "runs n2 a, image a_data_1 n2 a, content a_data_1 n2, prune";
+    for (file, facts, message) in [
         // A second writer.
         ("b v", "runs n2 a v", "E service a is not in the file, but still writes to volume \"v\""),
         ("b /s/t", "runs n2 a /s", "E still writes to bind source \"/s/t\""),
