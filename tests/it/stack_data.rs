@@ -178,7 +178,7 @@ fn a_bind_starts_on_the_node_with_its_content_and_stays_there() {
         .wait("the bind is in use", || manager.api("/skep/volumes")["Binds"][0]["Used"].as_bool());
     run(manager, "stack rm --detach=false app");
     fs::remove_dir_all(&path).unwrap();
-    fs::remove_dir_all(on_disk(worker, "redis")).unwrap();
+    worker.wait("the old copy is set aside", || (!on_disk(worker, "redis").exists()).then_some(()));
     assert_refused(manager, &[&file], &[], &format!("'skep volume release {path}'"));
     run(manager, &format!("volume release -f {path}"));
     deployed(manager, &[&file], &[]);

@@ -18,7 +18,7 @@ test_offsite_backup() {
   # So is a bind of the project, which changes after it has left the project folder.
   as pi@pi1 'cat >shop/compose.override.yaml' <<<'services: {files: {image: "nginx:alpine", volumes: ["./my files:/files"]}}'
   as pi@pi1 'cd shop && sudo skep compose up --wait && sudo skep volume move "./my files" pi2'
-  skep_on pi1 compose -p shop exec -T files touch /files/moved
+  as root@pi2 'touch "/home/pi/shop/my files/moved"'
   new_machine $backup_server
   as root@$backup_server "useradd --create-home --user-group --password '*' offsite"
   start_sshd $backup_server
@@ -59,7 +59,7 @@ test_offsite_backup() {
   expect "the secret is restored" "$password" skep_on pi1 compose -p shop exec -T db cat /run/secrets/password
   eventually "the site responds" 'Welcome to nginx!' fetch "http://${addresses[pi1]}:8000/"
   as pi@pi1 'cd shop && sudo skep compose up --wait' || die "the restored project cannot be deployed"
-  expect "the bind has its last file" moved skep_on pi1 compose -p shop exec -T files ls /files
+  expect "the bind has its last file" moved as pi@pi1 'ls "shop/my files"'
 
   new_pi pi2
   output=$(skep_on pi1 join-token manager) join_as_printed pi2

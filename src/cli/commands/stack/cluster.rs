@@ -36,7 +36,7 @@ impl Cluster {
             services: client.get("/services")?,
             networks: client.get("/networks")?,
             volumes,
-binds,
+            binds,
             tasks: list(client, "/tasks", stack)?,
             feature_level: data::feature_level(client)?,
         })

@@ -9,6 +9,7 @@ use super::service::Planned;
 use crate::base::id::NodeId;
 use crate::logic::data::writes_data_to;
 use crate::model::local_data::overlaps;
+use crate::model::task::{Task, TaskState};
 use crate::model::volume_copy::BIND_LEVEL;
 
 impl Planner<'_> {
@@ -49,7 +50,19 @@ impl Planner<'_> {
         let [here, there] = [self.local, node].map(|id| statuses.get(&id)?.version.as_ref());
         let is_empty = statuses.get(&node).is_some_and(|it| !it.has_content);
         let (cause, remedy) = match (here, there) {
-            (Some(here), Some(there)) if here.digest == there.digest => return false,
+            (Some(here), Some(there)) if here.digest == there.digest => {
+                // `compose run`, or a deploy of another service, has copied it without a restart.
+                let mut tasks = self.catalog.store.tasks_of_service(service.new.service.id);
+                let is_older =
+                    |task: &Task| task.status.timestamp.0 < here.changed.min(there.changed);
+                return self.is_configuration(path)
+                    && !service.context.is_skipped
+                    && tasks.any(|it| {
+                        it.status.state == TaskState::Running
+                            && it.node == Some(node)
+                            && is_older(it)
+                    });
+            }
             _ if !self.is_configuration(path) => (
                 "services can write to it",
                 "make all its mounts read-only if it is configuration, or else use the files there",

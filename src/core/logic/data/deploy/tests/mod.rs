@@ -436,11 +436,12 @@ fn compose_starts_new_services_where_the_user_expects_them() {
 
 #[test]
 fn configuration_follows_a_service_that_runs_elsewhere() {
-    // The versions of the path here and on n2. A higher one is newer.
+    // When the path changed here and on n2. The task started at 0.
     for (mount, versions, is_copied, message) in [
         ("./a.conf", [2, 1], true, ""),
         ("./etc:ro", [2, 1], true, ""),
-        ("./a.conf", [1, 1], false, ""),
+        ("./a.conf", [0, 0], false, ""),
+        ("./a.conf", [1, 1], true, ""),
         ("./a.conf", [1, 2], false, "W that copy was changed later"),
         ("./etc", [2, 1], false, "W services can write to it"),
         ("./a.db", [2, 1], false, "W services can write to it"),
