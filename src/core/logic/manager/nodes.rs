@@ -10,6 +10,7 @@ use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::failure_detector::SESSION_TIMEOUT;
 use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
+use crate::logic::restore;
 use crate::logic::store::Store;
 use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::encoding::schema;
@@ -234,9 +235,13 @@ impl Manager {
     }
 
     /// Keeps the tasks of a late node from being replaced before `until`. A node that has none to
-    /// lose is not awaited, because global services and updates would wait for it too.
+    /// lose is not awaited, because global services and updates would wait for it too. Neither is
+    /// a manager that a restore has replaced.
     pub(super) fn await_node(&mut self, id: NodeId, until: Time) {
-        if self.leader.planned.tasks_of_node(id).any(|task| task.is_active() && task.slot > 0) {
+        let store = &self.leader.planned;
+        let is_replaced = restore::read(store)
+            .is_some_and(|it| it.former_managers.contains_key(&id) && it.pending.contains(&id));
+        if !is_replaced && store.tasks_of_node(id).any(|task| task.is_active() && task.slot > 0) {
             self.leader.failover.wait_for(id, until);
         }
     }
