@@ -106,6 +106,12 @@ impl Planner<'_> {
         if nodes.iter().any(|node| !self.catalog.record(name).is_released(*node)) {
             nodes.retain(|node| !self.catalog.record(name).is_released(*node));
         }
+        // The user expects the output of `compose run -v ./dump:…` on this node.
+        let is_output =
+            service.is_one_off() && service.is_relative(name) && service.admits(self.local);
+        if is_output && self.services.iter().all(|it| it.is_one_off() || !it.new.mounts(name)) {
+            return vec![self.local];
+        }
         // An empty directory on an admitted node is the user's choice to start without the data.
         let may_have_path =
             |id: NodeId| is_bind(name) && self.status(name, id).is_none_or(|it| it.exists);

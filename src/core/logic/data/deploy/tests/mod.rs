@@ -161,6 +161,7 @@ fn changes_that_endanger_data_are_refused() {
         ("a /s only:n3", "content /s n2", "E copy the files to n3, and deploy again"),
         ("a /s only:n3", "content /s n2, empty /s n3", ""),
         ("a ./x v", "claim v n2 a, content /p/x here", "E first run 'skep volume move v here'"),
+        ("b ./x v job once", "claim v n2 a", "E first run 'skep volume move v here'"),
         ("a /s v", "claim v n2 a, empty /s here", "W /s on this node stays empty"),
         ("a /s only:n3", "level 10, claim /s n2 a, content /s n2", "E copy the files to n3"),
         ("a v, b w, c v w", "claim v n2 a, claim w n3 b", "E run 'skep volume move v n3'"),
