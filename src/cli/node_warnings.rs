@@ -107,6 +107,20 @@ pub(super) fn report(
     lines.iter().try_for_each(|line| ctx.print_error(line))
 }
 
+/// Prints why the kill switch of a task blocks its members, if it has never had a tunnel.
+pub(super) fn report_kill_switch(
+    ctx: &mut Context,
+    service: &Service,
+    task: &Task,
+) -> Result<(), CliError> {
+    if !task.spec.container_spec.as_ref().is_some_and(|it| it.kill_switch) {
+        return Ok(());
+    }
+    let response = fetch(&ctx.client.on_node(&task.node_id), TIMEOUT_SECS).unwrap_or_default();
+    let mut own = response.warnings.iter().filter(|it| it.service == service.spec.name);
+    own.try_for_each(|it| ctx.print_error(&format!("WARNING: {}", it.text)))
+}
+
 fn collect(
     client: &Client,
     services: &[Service],

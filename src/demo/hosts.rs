@@ -319,7 +319,7 @@ fn configure_interface(
     routes: &[Route],
 ) -> std::result::Result<(), NetlinkError> {
     let Some(interface) = socket.link(name)? else { return Ok(()) };
-    socket.add_address(&interface, address, false)?;
+    socket.add_address(&interface, address, 32, false)?;
     socket.set_up(&interface)?;
     for route in routes {
         socket.add_route(&Route { link: Some(interface.index), ..route.clone() })?;

@@ -53,7 +53,7 @@ fn a_container_has_an_address_and_a_route_on_each_of_its_networks() {
     let names: Vec<&str> = found.iter().map(|(name, ..)| name.as_str()).collect();
     assert_eq!(names, ["front", "back"]);
     for (name, subnet, address) in &found {
-        assert!(log.contains(&format!("inet {address}/32 ")), "{name}: {log}");
+        assert!(log.contains(&format!("inet {address}/24 ")), "{name}: {log}");
         let route = log.lines().find(|line| line.starts_with(subnet.as_str()));
         let route = route.unwrap_or_else(|| panic!("no route to {name}: {log}"));
         assert!(route.trim_end().ends_with(&format!("src {address}")), "{route}");
@@ -62,14 +62,14 @@ fn a_container_has_an_address_and_a_route_on_each_of_its_networks() {
     let entries: Vec<&str> = log.lines().filter_map(|line| line.split('\t').next()).collect();
     let at = |address: &str| entries.iter().position(|entry| *entry == address);
     assert!(at(&found[0].2) < at(&found[1].2) && at(&found[0].2).is_some(), "{log}");
-    let gateway = log.lines().find_map(|line| line.strip_prefix("default via "));
-    let gateway = gateway.expect("a default route").split(' ').next().expect("a gateway");
-    assert!(log.contains(&format!("nameserver {gateway}\noptions ")), "{log}");
+    let gateway = found[0].1.replace(".0/24", ".1");
+    assert!(log.contains(&format!("default via {gateway} dev eth0")), "{log}");
+    assert!(log.contains("nameserver 169.254."), "{log}");
     assert!(log.contains(" ndots:0\n"), "{log}");
 
     let log = network_config(&node, "inner", &["back"]);
     assert!(!log.contains("default"), "an internal network has no default route: {log}");
-    assert!(log.contains("10.99.0.0/24 via "), "{log}");
+    assert!(log.contains("10.99.0.0/24 dev eth0"), "{log}");
     let pings = "ping -c 1 -W 1 192.0.2.77 2>&1; busybox nslookup example.org 2>&1; echo pinged; \
         sleep 600";
     let create = ["service", "create", "-q", "-d", "--name", "out", "--stop-grace-period", "0s"];

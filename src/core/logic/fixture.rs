@@ -146,6 +146,7 @@ pub(crate) fn task(id: u128, service: u128) -> Task {
         adopted_from: None,
         container: None,
         standing: <_>::default(),
+        is_sole_replica: false,
     }
 }
 

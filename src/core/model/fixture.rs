@@ -306,6 +306,7 @@ pub fn task() -> Task {
         adopted_from: Some(TaskId::new(1)),
         container: None,
         standing: <_>::default(),
+        is_sole_replica: false,
     }
 }
 

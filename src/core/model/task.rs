@@ -71,6 +71,10 @@ pub struct Task {
     pub container: Option<TaskId>,
     #[serde(with = "Advisory::<11>")]
     pub standing: ContainerStanding,
+    /// It was the only replica of a Compose service when it got its addresses, so it calls from the
+    /// virtual IPs that its name resolves to.
+    #[serde(with = "Since::<11>")]
+    pub is_sole_replica: bool,
 }
 
 impl Task {
@@ -177,10 +181,21 @@ impl Task {
         super::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
     }
 
+    /// Like [`TaskSpec::takes_service_addresses`], but also true for a sole replica.
+    #[must_use]
+    pub fn takes_service_addresses(&self) -> bool {
+        self.is_sole_replica || self.spec.takes_service_addresses()
+    }
+
+    /// Whether it would compete with another task of its slot for an address or a namespace.
+    pub(crate) fn excludes_overlap(&self) -> bool {
+        self.is_sole_replica || self.spec.excludes_overlap()
+    }
+
     /// Whether one of its addresses belongs to its service, and so to its successor too.
     #[must_use]
     pub fn borrows(&self, address: &Address) -> bool {
-        self.spec.takes_service_addresses()
+        self.takes_service_addresses()
             && self.spec.attached_networks().any(|it| it == address.network)
     }
 

@@ -21,7 +21,7 @@ use crate::host::{floating_ip, usage};
 use crate::logic::image_gc;
 use crate::logic::worker::io::RefusedPort;
 use crate::model::engine::diagnosis::{
-    KIND_DISK, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning,
+    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning,
 };
 use crate::model::engine::usage::Usage;
 use crate::model::protocol::control::DataplaneStats;
@@ -83,6 +83,7 @@ impl LocalNode for Handle {
             kind: KIND_PORT.to_owned(),
             text: format!("port {key} is not published on this node: {reason}"),
             port: ListenKey::any(key.port, key.protocol).to_string(),
+            ..Warning::default()
         });
         // Releases the lock, which the event loop needs, before the slow calls below.
         let ports: Vec<Warning> = ports.collect();
@@ -100,7 +101,15 @@ impl LocalNode for Handle {
         let disk = disk.map(|text| Warning::new(KIND_DISK, text));
         let memory = (!self.host_info().can_limit("memory"))
             .then(|| Warning::new(KIND_MEMORY_LIMIT, prerequisites::memory_warning()));
-        network.chain(ports).chain(other).chain(disk).chain(memory).collect()
+        let blocked = self.shared.host.net.owners_without_tunnel().into_iter().map(|service| {
+            let text = format!(
+                "the kill switch of service {service} blocks the containers that share its network, \
+                 and it has never had a tunnel: check 'skep service logs {service}', or if it is no \
+                 VPN client, add 'x-skep: {{kill_switch: false}}' to it and deploy again"
+            );
+            Warning { service, ..Warning::new(KIND_KILL_SWITCH, text) }
+        });
+        network.chain(ports).chain(blocked).chain(other).chain(disk).chain(memory).collect()
     }
 
     fn diagnosis(&self) -> Option<Diagnosis<'_>> {

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use crate::host::net::{Net, TaskAddress, TaskNet, files};
 use crate::logic::mesh;
 use crate::logic::worker::io::Prepare;
-use crate::model::network::{GWBRIDGE, Network};
+use crate::model::network::Network;
 use crate::model::node::NodeDescription;
 use crate::model::service::HOST_GATEWAY;
 use crate::model::service::sharing::Share;
@@ -41,14 +41,16 @@ pub(crate) fn task_net(task: &Task, networks: &[Network]) -> Option<TaskNet> {
     }
     let address = |assigned: &Address| {
         let attached = network(networks, assigned)?;
-        let (subnet, reach) = (attached.subnet, attached.connectivity());
-        Some(TaskAddress { network: assigned.network, address: assigned.address, subnet, reach })
+        let (subnet, gateway, reach) = (attached.subnet, attached.gateway, attached.connectivity());
+        let Address { network, address } = *assigned;
+        Some(TaskAddress { network, address, subnet, gateway, reach })
     };
     let is_internal = |it| network(networks, it).is_some_and(|network| network.internal);
     Some(TaskNet {
         task: task.id,
         addresses: task.addresses.iter().filter_map(address).collect(),
         has_default_route: !task.addresses.iter().all(is_internal),
+        has_link_per_network: task.container.is_some() || task.is_sole_replica,
     })
 }
 
@@ -100,20 +102,10 @@ fn extra_hosts(task: &Task, node: Ipv4Addr) -> Vec<(String, IpAddr)> {
     extra
 }
 
-/// The addresses that the task's hostname resolves to. Programs advertise the first one, so the
-/// order is user networks, ingress, then the gateway bridge.
-fn hostname_addresses(prepare: &Prepare) -> Vec<Ipv4Addr> {
-    if prepare.task.spec.has_no_network() {
-        return vec![Ipv4Addr::LOCALHOST];
-    }
-    let rank = |assigned: &&Address| match network(&prepare.networks, assigned) {
-        Some(network) if network.name == GWBRIDGE => 2,
-        Some(network) if network.ingress => 1,
-        Some(_) | None => 0,
-    };
-    let mut assigned: Vec<&Address> = prepare.task.addresses.iter().collect();
-    assigned.sort_by_key(rank);
-    assigned.iter().map(|assigned| assigned.address).collect()
+/// The addresses that the task's hostname resolves to. Programs advertise the first one.
+fn hostname_addresses(Prepare { task, networks, .. }: &Prepare) -> Vec<Ipv4Addr> {
+    let visible = |net: TaskNet| net.visible().iter().map(|it| it.address).collect();
+    task_net(task, networks).map_or_else(|| vec![Ipv4Addr::LOCALHOST], visible)
 }
 
 /// Renders a task's `/etc/resolv.conf`. On a user network, the node's resolver answers for services

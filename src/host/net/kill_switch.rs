@@ -4,12 +4,14 @@
 //! whenever the tunnel is down. The kill switch is an nft rule in the namespace: only sockets of the
 //! owner's cgroup may open a flow through the gateway to a host outside the task's networks. It is
 //! installed before the namespace gets its interface, and needs no daemon afterwards.
+//! `tunnel_routes` adds the private subnets that the owner routes past its tunnel.
 //!
 //! The rule spares established flows, because WireGuard's encrypted packets keep the socket of the
 //! member that sent their content. A flow that loses its tunnel still has the tunnel's source
 //! address, which the node drops.
 
-use super::{Net, NetError, Result, TaskNet, sysctl};
+use super::nft::Nft;
+use super::{Net, NetError, Result, TaskNet, interfaces, sysctl};
 use crate::base::id::TaskId;
 use crate::host::netlink::Socket;
 use crate::model::network::Subnet;
@@ -60,27 +62,45 @@ impl Net {
             return "add table ip skep_kill_switch\ndelete table ip skep_kill_switch\n".to_owned();
         };
         let gateway = self.names.gateway;
-        let subnets: Vec<_> = net.addresses.iter().map(|it| it.subnet.to_string()).collect();
-        let subnets = subnets.join(", ");
+        let local = format!("{{ {gateway}, {} }}", net.elements(|it| it.subnet.to_string()));
+        // That table drops the packets for any other next hop.
+        let gateways = interfaces::render_gateway_table(net, gateway);
         // While the tunnel is down, a member would otherwise send its queries to the router.
         let rule = |subnet| format!("\t\tip daddr {subnet} jump allowed\n");
         let allowed: String = allowed.iter().map(rule).collect();
         format!(
             r#"flush ruleset
-table ip skep_kill_switch {{
+{gateways}table ip skep_kill_switch {{
+	counter blocked {{ }}
+	chain routed {{ }}
 	chain allowed {{
 		meta l4proto {{ tcp, udp }} th dport 53 return
 		accept
 	}}
 	chain output {{
 		type filter hook output priority 200; policy accept;
-		rt ip nexthop {gateway} meta mark {RESOLVER_MARK} counter reject
+		rt ip nexthop {local} meta mark {RESOLVER_MARK} counter reject
 		ct state established,related accept
-		ip daddr {{ {gateway}, {subnets} }} accept
-{allowed}		rt ip nexthop {gateway} socket cgroupv2 level {level} != "{path}" counter reject
+		ip daddr {local} accept
+{allowed}		jump routed
+		rt ip nexthop {local} socket cgroupv2 level {level} != "{path}" counter name blocked reject
 	}}
 }}
 "#
         )
     }
+}
+
+/// The transaction that replaces the subnets which the owner routes past its tunnel.
+pub(super) fn render_routed(subnets: &[Subnet]) -> String {
+    let chain = "ip skep_kill_switch routed";
+    let rules = subnets.iter().map(|it| format!("add rule {chain} ip daddr {it} jump allowed\n"));
+    rules.fold(format!("flush chain {chain}\n"), |text, rule| text + &rule)
+}
+
+/// Whether the kill switch in this thread's namespace has blocked a member. `None` without one, or
+/// with that of release 0.7.0.
+pub(super) fn has_blocked(nft: &Nft) -> Option<bool> {
+    let counter = nft.list(&["counter", "ip", "skep_kill_switch", "blocked"]).ok()?;
+    Some(!counter.split_once("packets ")?.1.starts_with('0'))
 }

@@ -1,4 +1,4 @@
-//! Task networking on this node: a pinned namespace, a veth pair and addresses for each task, and
+//! Task networking on this node: a pinned namespace, veth pairs and addresses for each task, and
 //! one shared nft table.
 //!
 //! Addresses are allocated elsewhere, and the proxy serves published ports. All state lives in the
@@ -11,8 +11,8 @@
 //! - Until the last step all of the task's packets are dropped: the table matches interfaces by the
 //!   daemon's prefix and accepts only listed sources.
 //! - Every host-side interface has the same link-local gateway address and static neighbour
-//!   entries, so a task needs no ARP and learns nothing about its neighbours. As in Docker, tasks
-//!   reach the host at the gateway address but cannot reach its loopback.
+//!   entries. As in Docker, tasks reach the host at that address but cannot reach its loopback.
+//!   `interfaces` describes the task's side.
 //! - A `drop` in another program's table is final, so skep adds accept rules to the host's firewall
 //!   (see `firewall`).
 //!
@@ -27,6 +27,7 @@ pub mod files;
 mod firewall;
 mod forwarding;
 mod host_networks;
+mod interfaces;
 mod kill_switch;
 mod linger;
 pub(crate) mod listeners;
@@ -44,6 +45,7 @@ mod shared;
 mod steps;
 mod sysctl;
 mod table;
+mod tunnel_routes;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -104,18 +106,39 @@ pub struct TaskAddress {
     pub address: Ipv4Addr,
     /// The network's subnet.
     pub subnet: Subnet,
+    /// The gateway in that subnet.
+    pub gateway: Ipv4Addr,
     /// The network's isolation mode.
     pub reach: Connectivity,
+}
+
+impl TaskAddress {
+    /// 10.0.`n`.2/24, for probes of the kernel.
+    fn example(n: u8, reach: Connectivity) -> Self {
+        let [base, gateway, address] = [0, 1, 2].map(|host| Ipv4Addr::new(10, 0, n, host));
+        let subnet = Subnet { base, prefix: 24 };
+        Self { network: NetworkId::new(n.into()), address, subnet, gateway, reach }
+    }
 }
 
 /// The desired network configuration of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskNet {
     pub task: TaskId,
-    /// Not empty. The first is the source address for traffic that leaves the cluster.
+    /// Not empty. The proxy connects to published ports at the first.
     pub addresses: Vec<TaskAddress>,
     /// Whether the task gets a default route.
     pub has_default_route: bool,
+    /// Otherwise `eth0` has all addresses. Releases up to 0.7.0 manage only one link for each task.
+    pub has_link_per_network: bool,
+}
+
+impl TaskNet {
+    /// A task with one interface and a default route.
+    #[must_use]
+    pub const fn new(task: TaskId, addresses: Vec<TaskAddress>) -> Self {
+        Self { task, addresses, has_default_route: true, has_link_per_network: false }
+    }
 }
 
 /// The network endpoint created for a task.
@@ -123,7 +146,7 @@ pub struct TaskNet {
 pub struct TaskEndpoint {
     /// The pinned namespace, for the bundle.
     pub netns: PathBuf,
-    /// The host's end of the veth.
+    /// The host's end of the first veth.
     pub link: String,
     /// The host's address as seen from the task.
     pub gateway: Ipv4Addr,
@@ -201,6 +224,7 @@ impl Net {
         }
         net.recover_forwarding()?;
         net.replace_table(&mut socket, &mut net.table.lock())?;
+        net.shared_dirs()?.into_iter().for_each(|dir| net.watch_tunnel(dir));
         Ok(net)
     }
 
@@ -227,11 +251,10 @@ impl Net {
         self.config.exec_root.join("netns").join(task.to_string())
     }
 
-    /// Sets up a task's network, except for the packet rules. Idempotent. The container can then be
-    /// created, but must not start before [`Net::allow_task`]. After a failure, [`Net::remove_task`]
-    /// cleans up.
+    /// Sets up a task's namespace and interfaces. Idempotent. The container can then be created, but
+    /// must not start before [`Net::allow_task`]. After a failure, [`Net::remove_task`] cleans up.
     pub fn setup_task(&self, task: &TaskNet) -> Result<TaskEndpoint> {
-        self.ensure_until(task, Step::Routed)
+        self.ensure_until(task, Step::Configured)
     }
 
     /// Runs `work` on a helper thread in the task's network namespace.
@@ -244,9 +267,12 @@ impl Net {
         on_helper_thread(task, enter_and_work)
     }
 
-    /// Adds the task to the table, so that its packets are accepted.
+    /// Routes the task's addresses to it and adds it to the table, so that its packets are accepted.
+    /// No other task on the node may still have one of them.
     pub fn allow_task(&self, task: &TaskNet) -> Result<()> {
-        self.allow_traffic(task, &self.names.link(task.task))?;
+        let mut host = Socket::open().map_err(NetError::Host)?;
+        self.setup(task, Step::Routed).add_host_routes(&mut host)?;
+        self.allow_traffic(task)?;
         failpoint::hit(Point::NetLetThrough);
         Ok(())
     }
@@ -255,23 +281,28 @@ impl Net {
     /// that step.
     pub fn ensure_until(&self, task: &TaskNet, last: Step) -> Result<TaskEndpoint> {
         validate(task)?;
+        let mut host = Socket::open().map_err(NetError::Host)?;
+        self.enable_forwarding(&mut host)?;
+        let setup = self.setup(task, last);
+        let helper_socket = Socket::open().map_err(NetError::Host)?;
+        on_helper_thread(task.task, || setup.run_inside(helper_socket))?;
+        setup.run_outside(&mut host)?;
+        match last {
+            Step::Routed => setup.add_host_routes(&mut host)?,
+            Step::Allowed => self.allow_task(task)?,
+            Step::Pinned | Step::Linked | Step::Configured => {}
+        }
+        Ok(setup.endpoint)
+    }
+
+    fn setup<'a>(&'a self, task: &'a TaskNet, last: Step) -> steps::Setup<'a> {
         let endpoint = TaskEndpoint {
             netns: self.netns_path(task.task),
             link: self.names.link(task.task),
             gateway: self.names.gateway,
         };
-        let mut host = Socket::open().map_err(NetError::Host)?;
-        self.enable_forwarding(&mut host)?;
         let mtu = self.mtu.load(Ordering::Relaxed);
-        let setup = steps::Setup { task, endpoint: &endpoint, mtu, last };
-        let helper_socket = Socket::open().map_err(NetError::Host)?;
-        on_helper_thread(task.task, || setup.run_inside(helper_socket))?;
-        setup.run_outside(&mut host)?;
-        if last >= Step::Allowed {
-            self.allow_traffic(task, &endpoint.link)?;
-            failpoint::hit(Point::NetLetThrough);
-        }
-        Ok(endpoint)
+        steps::Setup { task, endpoint, names: &self.names, mtu, last }
     }
 
     /// Removes a task's network, after up to a minute if it has unsent data. Idempotent.
@@ -279,17 +310,18 @@ impl Net {
     /// # Errors
     /// Returns the first failure, but still runs the remaining steps.
     pub fn remove_task(&self, task: TaskId) -> Result<()> {
-        let link = self.names.link(task);
         let mut socket = Socket::open().map_err(NetError::Host)?;
-        let found = socket.link(&link).map_err(|source| NetError::Task { task, source })?;
-        let unlinked = match found.filter(|link| self.is_task_link(link)) {
-            Some(link) => {
-                log_err_chain!(warn, self.linger(task, &mut socket), "task {task} may lose data");
-                self.delete(&mut socket, &link)
-            }
-            None if self.netns_path(task).exists() => self.clean_up_stale(&mut socket),
-            None => Ok(()),
-        };
+        let mut links = self.task_links(&mut socket)?;
+        links.retain(|link| self.names.is_link_of(task, &link.name));
+        let mut unlinked = Ok(());
+        if !links.is_empty() {
+            log_err_chain!(warn, self.linger(task, &mut socket), "task {task} may lose data");
+            unlinked = self.delete(&mut socket, &links);
+        }
+        if links.iter().all(|it| it.name != self.names.link(task)) && self.netns_path(task).exists()
+        {
+            unlinked = unlinked.and(self.clean_up_stale(&mut socket));
+        }
         failpoint::hit(Point::NetUnlinked);
         let pinned =
             unpin(&self.netns_path(task)).map_err(|source| NetError::Netns { task, source });
@@ -325,11 +357,10 @@ impl Net {
             result = result.and(self.remove_task(*task));
             removed.push(task.to_string());
         }
-        let names: BTreeSet<String> = keep.iter().map(|task| self.names.link(*task)).collect();
         let mut socket = Socket::open().map_err(NetError::Host)?;
         for link in self.task_links(&mut socket)? {
-            if !names.contains(&link.name) {
-                result = result.and(self.delete(&mut socket, &link));
+            if !keep.iter().any(|task| self.names.is_link_of(*task, &link.name)) {
+                result = result.and(self.delete(&mut socket, std::slice::from_ref(&link)));
                 removed.push(link.name);
             }
         }
@@ -374,14 +405,14 @@ impl Net {
         Ok(true)
     }
 
-    /// Deletes an interface and its table entries. The lock is held throughout, because a table
-    /// rebuild in between would add the interface back permanently.
-    fn delete(&self, socket: &mut Socket, link: &Link) -> Result<()> {
+    /// Deletes a task's interfaces and their table entries. The lock is held throughout, because a
+    /// table rebuild in between would add the interfaces back permanently.
+    fn delete(&self, socket: &mut Socket, links: &[Link]) -> Result<()> {
         let table = self.table.lock();
-        let denied = self.deny_traffic(socket, &table, link);
+        let denied = self.deny_traffic(socket, &table, links);
         failpoint::hit(Point::NetShutOut);
-        let deleted = socket.delete_link(&link.name).map_err(NetError::Host);
-        denied.and(deleted.map(|_| ()))
+        let deleted = links.iter().try_for_each(|link| socket.delete_link(&link.name).map(drop));
+        denied.and(deleted.map_err(NetError::Host))
     }
 }
 
@@ -413,17 +444,9 @@ mod tests {
 
     #[test]
     fn task_addresses_are_validated() {
-        let subnet = Subnet { base: Ipv4Addr::new(10, 0, 1, 0), prefix: 24 };
-        let network = NetworkId::new(1);
-        let address = |d| TaskAddress {
-            network,
-            address: Ipv4Addr::new(10, 0, d, 9),
-            subnet,
-            reach: Connectivity::Full,
-        };
-        let task = |addresses| {
-            validate(&TaskNet { task: TaskId::new(1), addresses, has_default_route: true })
-        };
+        let valid = TaskAddress::example(1, Connectivity::Full);
+        let address = |d| TaskAddress { address: Ipv4Addr::new(10, 0, d, 9), ..valid };
+        let task = |addresses| validate(&TaskNet::new(TaskId::new(1), addresses));
         assert!(task(vec![address(1)]).is_ok());
         assert!(task(vec![]).is_err());
         assert!(task(vec![address(1), address(2)]).is_err());

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use super::steps::TASK_LINK;
 use super::{MTU_MAX, Net, NetError, Result, netns, on_helper_thread};
 use crate::base::id::TaskId;
 use crate::host::netlink::{Link, NetlinkError, Socket};
@@ -47,7 +46,11 @@ impl Net {
                 return Ok(());
             }
             let mut socket = Socket::open().map_err(failed)?;
-            match socket.link(TASK_LINK).map_err(failed)? {
+            let links = socket.links().map_err(failed)?;
+            match links
+                .into_iter()
+                .find(|it| it.peer == Some(host_end.index) && Some(it.index) == host_end.peer)
+            {
                 Some(link) if link.mtu == host_end.mtu => {
                     socket.set_mtu(&link, mtu).map_err(failed)
                 }

@@ -103,12 +103,30 @@ impl Names {
         all.into_iter().find(|reach| self.guard_metric(*reach) == metric)
     }
 
-    /// Name of the host's end of a task's veth.
+    /// Name of the host's end of a task's first veth.
     #[must_use]
     pub fn link(&self, task: TaskId) -> String {
         let mut name = format!("{}{task}", self.link_prefix);
         name.truncate(self.link_prefix.len() + TASK_CHARS);
         name
+    }
+
+    /// Name of the host's end of any veth of a task. After the first, the name ends in two capitals,
+    /// which no task ID contains.
+    pub(super) fn nth_link(&self, task: TaskId, index: usize) -> String {
+        let mut name = self.link(task);
+        if index > 0 {
+            name.truncate(name.len() - 2);
+            name.extend([index / 26, index % 26].into_iter().filter_map(|it| ('A'..='Z').nth(it)));
+        }
+        name
+    }
+
+    /// Whether [`Self::nth_link`] gives this name for the task.
+    pub(super) fn is_link_of(&self, task: TaskId, link: &str) -> bool {
+        let first = self.link(task);
+        let suffix = link.strip_prefix(&first[..first.len() - 2]);
+        link == first || suffix.is_some_and(|it| it.bytes().all(|b| b.is_ascii_uppercase()))
     }
 
     /// Whether the interface name belongs to this daemon.
@@ -121,10 +139,7 @@ impl Names {
     }
 }
 
-/// MAC address of the host end. All veth pairs share it, since each is a separate segment.
-pub(super) const GATEWAY_MAC: Mac = [0x02, 0x53, 0, 0, 0, 1];
-
-/// MAC address of the task end, derived from the task's first IP address.
+/// MAC address of both ends of a veth, derived from its first IP address.
 pub(super) const fn task_mac(address: Ipv4Addr) -> Mac {
     let [a, b, c, d] = address.octets();
     [0x02, 0x42, a, b, c, d]
@@ -158,6 +173,9 @@ mod tests {
         assert_eq!(a.link(task).len(), 15);
         assert!(a.owns(&a.link(task)) && !a.owns(&b.link(task)));
         assert!(!a.owns("skein0") && !a.owns(&a.link_prefix));
+        let last = a.nth_link(task, 63);
+        assert!(a.owns(&last) && a.is_link_of(task, &last) && last != a.nth_link(task, 37));
+        assert!(!a.is_link_of(TaskId::new(u128::MAX / 9), &last));
         assert_eq!(a.table, "skep");
         assert_ne!(b.table, "skep");
         assert_ne!(a.gateway, b.gateway);

@@ -3,8 +3,8 @@
 //! The proxy always connects to the task's first address. An nft table in the task's own namespace
 //! translates between that address and the one the server uses:
 //!
-//! - A new flow is redirected (DNAT) to the address that has a socket on the port. The first
-//!   address takes precedence.
+//! - A new flow is redirected (DNAT) to the address that has a socket on the port. The
+//!   outbound address takes precedence, and gets the flow if no address has a socket.
 //! - A wildcard UDP socket replies from the source address of the route to the client, so a new flow
 //!   is redirected to that address. This also serves a server that calls `connect` on the socket.
 //! - A UDP reply from yet another address gets the first address as its source.
@@ -30,11 +30,19 @@ impl Net {
     /// When the namespace cannot be entered or nft rejects the table.
     pub(crate) fn redirect_ports(&self, task: &TaskNet, ports: &[Port]) -> Result<()> {
         let ports: Vec<_> = ports.iter().map(|port| (port.protocol, port.target)).collect();
-        let Some(table) = render(&task.addresses, &ports, self.names.gateway) else {
-            return Ok(());
-        };
+        let Some(table) = render(task, &ports, self.names.gateway) else { return Ok(()) };
         self.in_namespace(task.task, &|| {
-            self.nft.apply("redirect published ports", &table).map_err(NetError::Nft)
+            let apply = |text: &str| self.nft.apply("redirect published ports", text);
+            let result = apply(&table);
+            // In a user namespace, the kernel allows NAT but no other change of a packet.
+            if let Some(hidden) = task.hidden().filter(|_| result.is_err()) {
+                let hook = "type nat hook prerouting priority dstnat + 10";
+                let rule = format!("ip daddr {hidden} dnat to {}", task.outbound().address);
+                let table =
+                    format!("table ip skep_ports {{ chain prerouting {{ {hook}; {rule}; }}; }}\n");
+                apply(&table).map_err(NetError::Nft)?;
+            }
+            result.map_err(NetError::Nft)
         })
     }
 }
@@ -42,24 +50,19 @@ impl Net {
 /// The table as one transaction; `None` if the task needs none.
 ///
 /// nft can only look up the socket for a packet's current destination, so the chain `find_socket`
-/// writes each candidate address into the packet and restores the first address if none matches.
+/// writes each candidate address into the packet.
 /// `socket transparent { 0, 1 }` means "a socket exists": unlike `socket wildcard`, it also matches
 /// when the lookup finds an earlier connection in TIME_WAIT.
 pub(super) fn render(
-    addresses: &[TaskAddress],
+    task: &TaskNet,
     ports: &[(Protocol, u16)],
     gateway: Ipv4Addr,
 ) -> Option<String> {
-    let (primary, others) = addresses.split_first()?;
-    let (first, last) = (primary.address, others.last()?.address);
-    if ports.is_empty() {
-        return None;
-    }
-    let targets = ports.iter().map(|(protocol, target)| match protocol {
-        Protocol::Tcp => format!("tcp . {target}"),
-        Protocol::Udp => format!("udp . {target}"),
-    });
-    let targets = Vec::from_iter(targets.collect::<BTreeSet<_>>()).join(", ");
+    let primary =
+        task.addresses.first().filter(|_| task.addresses.len() > 1 && !ports.is_empty())?;
+    let visible = task.visible();
+    let (first, outbound, to_node) = (primary.address, task.outbound().address, visible[0].address);
+    let targets = render_targets(ports);
     let not_from_peer = match primary.reach {
         Connectivity::ExternalOnly => String::new(),
         Connectivity::Full | Connectivity::Internal => format!("ip saddr != {}", primary.subnet),
@@ -67,7 +70,12 @@ pub(super) fn render(
     let published =
         format!("iif != lo ip daddr {first} {not_from_peer} meta l4proto . th dport @targets");
     let rules_for = |rule: fn(&TaskAddress) -> String| {
-        others.iter().map(rule).collect::<Vec<_>>().join("\n\t\t")
+        visible
+            .iter()
+            .filter(|it| it.address != outbound)
+            .map(rule)
+            .collect::<Vec<_>>()
+            .join("\n\t\t")
     };
     let by_socket = rules_for(|TaskAddress { address, .. }| {
         format!("ip daddr set {address} socket transparent {{ 0, 1 }} dnat to {address}")
@@ -104,13 +112,15 @@ table ip skep_ports {{
 	}}
 	chain find_socket {{
 		meta l4proto udp socket wildcard 1 goto follow_route
-		socket transparent {{ 0, 1 }} accept
+		ip daddr set {outbound} socket transparent {{ 0, 1 }} dnat to {outbound}
 		{by_socket}
-		ip daddr set {first}
+		ip daddr set {first} socket transparent {{ 0, 1 }} accept
+		dnat to {outbound}
 	}}
 	chain follow_route {{
-		ip saddr {gateway} dnat to {last}
+		ip saddr {gateway} dnat to {to_node}
 		{by_route}
+		dnat to {outbound}
 	}}
 	chain postrouting {{
 		type filter hook postrouting priority srcnat + 10; policy accept;
@@ -119,4 +129,12 @@ table ip skep_ports {{
 }}
 "
     ))
+}
+
+fn render_targets(ports: &[(Protocol, u16)]) -> String {
+    let targets = ports.iter().map(|(protocol, target)| match protocol {
+        Protocol::Tcp => format!("tcp . {target}"),
+        Protocol::Udp => format!("udp . {target}"),
+    });
+    Vec::from_iter(targets.collect::<BTreeSet<_>>()).join(", ")
 }

@@ -14,8 +14,10 @@ use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 
 use super::nft::Nft;
-use super::{MTU_MAX, Names, NetError, NetState, NftError, Result, TaskAddress, ports, render};
-use crate::base::id::NetworkId;
+use super::{
+    MTU_MAX, Names, NetError, NetState, NftError, Result, TaskAddress, TaskNet, ports, render,
+};
+use crate::base::id::TaskId;
 use crate::host::netlink::{Socket, VethPair};
 use crate::model::network::{Connectivity, Subnet};
 use crate::model::service::Protocol;
@@ -75,12 +77,8 @@ fn rules(nft: &Nft, names: &Names) -> std::result::Result<(), NftError> {
 }
 
 fn redirection(nft: &Nft, names: &Names) -> std::result::Result<(), NftError> {
-    let addresses = [0, 1].map(|n| TaskAddress {
-        network: NetworkId::new(n.into()),
-        address: Ipv4Addr::new(10, 0, n, 2),
-        subnet: Subnet { base: Ipv4Addr::new(10, 0, n, 0), prefix: 24 },
-        reach: Connectivity::Full,
-    });
-    let table = ports::render(&addresses, &[(Protocol::Udp, 53)], names.gateway);
+    let addresses = [0, 1].map(|n| TaskAddress::example(n, Connectivity::Full));
+    let task = TaskNet::new(TaskId::new(1), addresses.into());
+    let table = ports::render(&task, &[(Protocol::Udp, 53)], names.gateway);
     nft.apply("redirect published ports", &table.expect("two addresses and a port need a table"))
 }

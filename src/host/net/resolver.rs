@@ -11,21 +11,29 @@
 
 use std::net::Ipv4Addr;
 
-use super::steps::TASK_LINK;
-use super::{Net, NetError, Result, TaskNet, direct, sysctl};
+use super::{Net, NetError, Result, TaskNet, direct, interfaces, sysctl};
+use crate::model::network::Connectivity;
 use crate::model::protocol::route::RESOLVER_ADDRESS;
 
 impl Net {
-    /// Installs the table, and that of the direct path. Call it after [`Net::setup_task`]. Idempotent.
+    /// Installs the table, with those of the gateway and the direct path. A task without a user-defined
+    /// network gets only that of the gateway. Call it after [`Net::setup_task`]. Idempotent.
     ///
     /// # Errors
     /// When the namespace cannot be entered or nft rejects the table.
-    pub(crate) fn redirect_dns(&self, task: &TaskNet, servers: &[Ipv4Addr]) -> Result<()> {
-        // The resolver knows a task by its last address.
-        let Some(last) = task.addresses.last() else { return Ok(()) };
+    pub(crate) fn connect_to_node(&self, task: &TaskNet, servers: &[Ipv4Addr]) -> Result<()> {
         let gateway = self.names.gateway;
-        let mut table =
-            render(last.address, gateway, servers.iter().copied().find(Ipv4Addr::is_loopback));
+        let gateways = interfaces::render_gateway_table(task, gateway);
+        let apply =
+            |table: &str| self.nft.apply("redirect to the node", table).map_err(NetError::Nft);
+        if task.addresses.iter().all(|it| it.reach == Connectivity::ExternalOnly) {
+            return self.in_namespace(task.task, &|| apply(&gateways));
+        }
+        let mut table = render(
+            task.visible()[0].address,
+            gateway,
+            servers.iter().copied().find(Ipv4Addr::is_loopback),
+        );
         let is_task = |server: &&Ipv4Addr| {
             task.addresses.iter().any(|it| it.subnet.contains(**server) && it.address != **server)
         };
@@ -35,10 +43,10 @@ impl Net {
             );
         }
         table += &direct::render_task_table(task);
+        table += &gateways;
         self.in_namespace(task.task, &|| {
-            sysctl::set(&format!("ipv4/conf/{TASK_LINK}/route_localnet"), "1")
-                .map_err(NetError::Sysctl)?;
-            self.nft.apply("redirect DNS queries", &table).map_err(NetError::Nft)
+            sysctl::set("ipv4/conf/eth0/route_localnet", "1").map_err(NetError::Sysctl)?;
+            apply(&table)
         })
     }
 }

@@ -164,9 +164,10 @@ pub(crate) fn render_teardown(names: &Names) -> String {
 
 fn element_commands(names: &Names, verb: &str, change: &NetState) -> String {
     let mut text = String::new();
+    let tasks: BTreeSet<Ipv4Addr> = change.sources.iter().map(|it| it.1).collect();
     let set_definitions = [
         ("sources", change.sources.iter().map(source).collect::<Vec<_>>()),
-        ("tasks", change.sources.iter().map(|(_, address)| address.to_string()).collect()),
+        ("tasks", tasks.iter().map(Ipv4Addr::to_string).collect()),
         ("networks", change.networks.iter().filter(is_joined).map(network).collect()),
         ("pools", change.networks.iter().map(cidr).collect()),
         ("inner", change.networks.iter().filter(is_internal).map(cidr).collect()),

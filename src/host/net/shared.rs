@@ -4,6 +4,7 @@
 //! shared/OWNER/users/TASK    one file for each task; the last task removes the directory
 //! shared/OWNER/net, ipc      the pinned namespaces
 //! shared/OWNER/shm/          the tmpfs for /dev/shm
+//! shared/OWNER/had-tunnel    exists once an owner with a kill switch has had a tunnel
 //! shared/OWNER/hosts, …      the files that go with the network
 //! ```
 
@@ -23,6 +24,10 @@ impl Net {
     /// The directory for the namespaces of the service `owner`.
     pub(crate) fn shared_dir(&self, owner: &Name) -> PathBuf {
         self.config.exec_root.join("shared").join(owner.as_str())
+    }
+
+    pub(super) fn shared_dirs(&self) -> Result<Vec<PathBuf>> {
+        list(&self.config.exec_root.join("shared"))
     }
 
     /// Makes [`Net::netns_path`] of the task lead to the network of `owner`. Idempotent.
@@ -70,7 +75,7 @@ impl Net {
     /// Ends the task's use of shared namespaces, and removes those that no task uses. Idempotent.
     pub(super) fn leave_shared(&self, task: TaskId) -> Result<()> {
         let _lock = self.shared.lock();
-        for dir in list(&self.config.exec_root.join("shared"))? {
+        for dir in self.shared_dirs()? {
             let (users, shm) = (dir.join("users"), dir.join("shm"));
             ignore_not_found(fs::remove_file(users.join(task.to_string())))
                 .map_err(failed("write to", &users))?;

@@ -4,21 +4,23 @@
 //! namespace and opens a second one.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd as _, BorrowedFd};
 
-use super::names::{GATEWAY_MAC, task_mac};
-use super::{NetError, ROUTE_PROTOCOL, Result, Step, TaskEndpoint, TaskNet, netns, sysctl};
-use crate::host::netlink::{Link, NetlinkError, Route, RouteKind, Socket, VethPair};
+use super::names::task_mac;
+use super::{
+    Names, NetError, ROUTE_PROTOCOL, Result, Step, TaskAddress, TaskEndpoint, TaskNet, interfaces,
+    netns, sysctl,
+};
+use crate::host::netlink::{Link, Mac, NetlinkError, Route, RouteKind, Socket, VethPair};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
-
-/// Name of the task's end of the veth.
-pub(super) const TASK_LINK: &str = "eth0";
 
 /// Parameters for setting up one task.
 pub(super) struct Setup<'a> {
     pub(super) task: &'a TaskNet,
-    pub(super) endpoint: &'a TaskEndpoint,
+    pub(super) endpoint: TaskEndpoint,
+    pub(super) names: &'a Names,
     pub(super) mtu: u32,
     pub(super) last: Step,
 }
@@ -35,14 +37,29 @@ impl Setup<'_> {
             return Ok(());
         }
         let mut task_socket = self.check(Socket::open())?;
-        let link = self.ensure_veth(&mut host, &mut task_socket, netns.as_fd())?;
+        let mut links = Vec::new();
+        for (index, addresses) in self.task.interfaces().into_iter().enumerate() {
+            let mac = task_mac(addresses[0].address);
+            let link = self.ensure_veth(&mut host, &mut task_socket, netns.as_fd(), index, mac)?;
+            links.push((link, addresses));
+        }
         failpoint::hit(Point::NetLinked);
         if self.last < Step::Configured {
             return Ok(());
         }
         // Network sysctls apply to the calling thread's namespace.
         configure_namespace().map_err(NetError::Sysctl)?;
-        self.configure_inside(&mut task_socket, &link)?;
+        let lo = self.check(task_socket.link("lo")).and_then(|lo| self.require_link("lo", lo))?;
+        self.check(task_socket.set_up(&lo))?;
+        for (link, addresses) in &links {
+            self.configure_inside(&mut task_socket, link, addresses)?;
+        }
+        let (first, addresses) = &links[0];
+        let to_node = host_route(self.endpoint.gateway, first, addresses[0].address);
+        self.check(task_socket.add_route(&to_node))?;
+        if let Some(hidden) = self.task.hidden() {
+            self.check(task_socket.add_local_route(first, hidden))?;
+        }
         failpoint::hit(Point::NetInside);
         Ok(())
     }
@@ -52,90 +69,87 @@ impl Setup<'_> {
         if self.last < Step::Configured {
             return Ok(());
         }
-        let name = &self.endpoint.link;
-        let link = self.check(host.link(name)).and_then(|link| self.require_link(name, link))?;
-        self.configure_outside(host, &link)?;
-        failpoint::hit(Point::NetOutside);
-        if self.last < Step::Routed {
-            return Ok(());
+        for (link, addresses) in self.host_links(host)? {
+            self.configure_outside(host, &link, &addresses)?;
         }
-        self.add_host_routes(host, &link)?;
-        failpoint::hit(Point::NetRouted);
+        failpoint::hit(Point::NetOutside);
         Ok(())
     }
 
-    /// Creates the veth pair unless it exists, and recreates it if the two ends do not match.
-    /// Returns the task end.
+    /// The host's end of each veth, with the addresses behind it.
+    fn host_links(&self, host: &mut Socket) -> Result<Vec<(Link, Vec<Ipv4Addr>)>> {
+        let mut links = Vec::new();
+        for (index, visible) in self.task.interfaces().iter().enumerate() {
+            let name = &self.names.nth_link(self.task.task, index);
+            let link =
+                self.check(host.link(name)).and_then(|link| self.require_link(name, link))?;
+            let hidden = self.task.hidden().filter(|_| index == 0);
+            links.push((link, visible.iter().map(|it| it.address).chain(hidden).collect()));
+        }
+        Ok(links)
+    }
+
+    /// Creates the veth pair unless it exists, and recreates it if the two ends do not match or a
+    /// release up to 0.7.0 has created it. Returns the task end.
     fn ensure_veth(
         &self,
         host: &mut Socket,
         task_socket: &mut Socket,
         netns: BorrowedFd<'_>,
+        index: usize,
+        mac: Mac,
     ) -> Result<Link> {
         let task = self.task.task;
-        let name = &self.endpoint.link;
+        let (name, peer_name) = (&self.names.nth_link(task, index), &interfaces::name(index));
         if let Some(outside) = self.check(host.link(name))? {
             if let Some(owner) = outside.alias.clone().filter(|a| *a != task.to_string()) {
                 return Err(NetError::LinkTaken { task, link: name.clone(), owner });
             }
-            let inside = self.check(task_socket.link(TASK_LINK))?;
-            match inside.filter(|inside| inside.peer == Some(outside.index)) {
+            let inside = self.check(task_socket.link(peer_name))?;
+            match inside.filter(|inside| inside.peer == Some(outside.index) && !inside.has_arp) {
                 Some(inside) => return Ok(inside),
                 None => self.check(host.delete_link(name))?,
             };
         }
-        let pair = VethPair {
-            name,
-            mac: GATEWAY_MAC,
-            peer_name: TASK_LINK,
-            peer_mac: task_mac(self.task.addresses[0].address),
-            peer_netns: netns,
-            mtu: self.mtu,
-        };
+        let pair =
+            VethPair { name, mac, peer_name, peer_mac: mac, peer_netns: netns, mtu: self.mtu };
         match host.create_veth(&pair) {
             Err(error) if error.errno() == Some(nix::errno::Errno::EOPNOTSUPP) => {
                 return Err(NetError::NoVeth);
             }
             result => self.check(result)?,
         }
-        self.check(task_socket.link(TASK_LINK)).and_then(|link| self.require_link(TASK_LINK, link))
+        self.check(task_socket.link(peer_name)).and_then(|link| self.require_link(peer_name, link))
     }
 
-    /// Configures the task end: addresses, the gateway route, and one route per network so that
-    /// packets use the source address of the destination network.
-    fn configure_inside(&self, task_socket: &mut Socket, link: &Link) -> Result<()> {
-        sysctl::set_if_exists(&format!("ipv6/conf/{TASK_LINK}/disable_ipv6"), "1")
+    /// Configures the task end. A published connection may leave on another interface than the one
+    /// on which it arrives, so the reverse path filter is loose.
+    fn configure_inside(
+        &self,
+        socket: &mut Socket,
+        link: &Link,
+        addresses: &[TaskAddress],
+    ) -> Result<()> {
+        let name = &link.name;
+        sysctl::set_if_exists(&format!("ipv6/conf/{name}/disable_ipv6"), "1")
+            .and_then(|()| sysctl::set(&format!("ipv4/conf/{name}/rp_filter"), "2"))
             .map_err(NetError::Sysctl)?;
-        let lo = self.check(task_socket.link("lo")).and_then(|lo| self.require_link("lo", lo))?;
-        self.check(task_socket.set_up(&lo))?;
-        for address in &self.task.addresses {
-            self.check(task_socket.add_address(link, address.address, false))?;
+        for it in addresses {
+            self.check(socket.add_address(link, it.address, it.subnet.prefix, false))?;
         }
-        self.check(task_socket.set_up(link))?;
-        let gateway = self.endpoint.gateway;
-        self.check(task_socket.set_neighbour(link, gateway, GATEWAY_MAC))?;
-        let route = |to, prefix, kind, source| Route {
-            destination: to,
-            prefix,
-            kind,
-            link: Some(link.index),
-            source: Some(source),
-            metric: 0,
-            protocol: ROUTE_PROTOCOL,
-        };
-        let first = self.task.addresses[0].address;
-        // The resolver identifies a task by its addresses on user-defined networks, which come
-        // last.
-        let last = self.task.addresses.last().map_or(first, |last| last.address);
-        self.check(task_socket.add_route(&route(gateway, 32, RouteKind::Link, last)))?;
-        let by_gateway = RouteKind::Gateway(gateway);
-        if self.task.has_default_route {
-            self.check(task_socket.add_route(&route([0, 0, 0, 0].into(), 0, by_gateway, first)))?;
-        }
-        for address in &self.task.addresses {
-            let subnet = address.subnet;
-            let route = route(subnet.base, subnet.prefix, by_gateway, address.address);
-            self.check(task_socket.add_route(&route))?;
+        self.check(socket.set_up(link))?;
+        let outbound = self.task.outbound();
+        if self.task.has_default_route && addresses.contains(&outbound) {
+            // Scripts parse `ip route`, which shows neither a source nor this protocol.
+            self.check(socket.add_route(&Route {
+                destination: Ipv4Addr::UNSPECIFIED,
+                prefix: 0,
+                kind: RouteKind::Gateway(outbound.gateway),
+                link: Some(link.index),
+                source: None,
+                metric: 0,
+                protocol: nix::libc::RTPROT_BOOT,
+            }))?;
         }
         Ok(())
     }
@@ -144,7 +158,12 @@ impl Setup<'_> {
     /// addresses, so the reverse path filter is set to loose. With `src_valid_mark` the kernel does
     /// the reverse lookup by the packet's mark, which resolves to this host. A value of 0 would let
     /// `conf/all` enable strict filtering.
-    fn configure_outside(&self, host: &mut Socket, link: &Link) -> Result<()> {
+    fn configure_outside(
+        &self,
+        host: &mut Socket,
+        link: &Link,
+        addresses: &[Ipv4Addr],
+    ) -> Result<()> {
         let task = self.task.task;
         self.check(host.set_alias(link, &task.to_string()))?;
         for (setting, value) in
@@ -158,33 +177,27 @@ impl Setup<'_> {
         // Avahi joins its group on every multicast interface that has an address. Linux allows 20
         // memberships per socket, so tasks would leave none for the LAN.
         self.check(host.disable_multicast(link))?;
-        self.check(host.add_address(link, self.endpoint.gateway, true))?;
+        self.check(host.add_address(link, self.endpoint.gateway, 32, true))?;
         self.check(host.set_up(link))?;
-        let mac = task_mac(self.task.addresses[0].address);
-        for address in &self.task.addresses {
-            self.check(host.set_neighbour(link, address.address, mac))?;
+        for address in addresses {
+            self.check(host.set_neighbour(link, *address, task_mac(addresses[0])))?;
         }
         Ok(())
     }
 
     /// Adds host routes to the task's addresses.
-    fn add_host_routes(&self, host: &mut Socket, link: &Link) -> Result<()> {
-        let task = self.task.task;
-        for address in self.task.addresses.iter().map(|a| a.address) {
-            let route = Route {
-                destination: address,
-                prefix: 32,
-                kind: RouteKind::Link,
-                link: Some(link.index),
-                source: Some(self.endpoint.gateway),
-                metric: 0,
-                protocol: ROUTE_PROTOCOL,
-            };
-            if !self.check(host.add_route(&route))? && !self.check(host.routes())?.contains(&route)
-            {
-                return Err(NetError::AddressTaken { task, address });
+    pub(super) fn add_host_routes(&self, host: &mut Socket) -> Result<()> {
+        for (link, addresses) in self.host_links(host)? {
+            for address in addresses {
+                let route = host_route(address, &link, self.endpoint.gateway);
+                if !self.check(host.add_route(&route))?
+                    && !self.check(host.routes())?.contains(&route)
+                {
+                    return Err(NetError::AddressTaken { task: self.task.task, address });
+                }
             }
         }
+        failpoint::hit(Point::NetRouted);
         Ok(())
     }
 
@@ -200,6 +213,13 @@ impl Setup<'_> {
         };
         link.ok_or_else(|| NetError::Task { task: self.task.task, source: missing() })
     }
+}
+
+/// The on-link route to one address.
+const fn host_route(destination: Ipv4Addr, link: &Link, source: Ipv4Addr) -> Route {
+    let (link, source) = (Some(link.index), Some(source));
+    let (kind, protocol) = (RouteKind::Link, ROUTE_PROTOCOL);
+    Route { destination, prefix: 32, kind, link, source, metric: 0, protocol }
 }
 
 /// Applies Docker's container defaults: unprivileged ports below 1024 and unprivileged ping.

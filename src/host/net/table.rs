@@ -18,7 +18,7 @@ use crate::model::network::{Connectivity, Subnet};
 
 impl Net {
     /// Adds a task's guard routes and table elements.
-    pub(super) fn allow_traffic(&self, task: &TaskNet, link: &str) -> Result<()> {
+    pub(super) fn allow_traffic(&self, task: &TaskNet) -> Result<()> {
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mut table = self.table.lock();
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
@@ -32,8 +32,10 @@ impl Net {
                 .map_err(|source| NetError::Task { task: task.task, source })?;
         }
         failpoint::hit(Point::NetGuarded);
+        let links = (0..task.interfaces().len()).map(|it| self.names.nth_link(task.task, it));
+        let sources = |link: String| task.addresses.iter().map(move |a| (link.clone(), a.address));
         let elements = NetState {
-            sources: task.addresses.iter().map(|a| (link.to_owned(), a.address)).collect(),
+            sources: links.flat_map(sources).collect(),
             networks: task.addresses.iter().map(|a| (a.subnet, a.reach)).collect(),
         };
         match self.nft.apply("allow task traffic", &render_add(&self.names, &elements)) {
@@ -77,19 +79,17 @@ impl Net {
         thread.map(|_| ()).map_err(NetError::Watch)
     }
 
-    /// Removes an interface's sources from the table, along with networks that no other interface
-    /// uses.
+    /// Removes a task's sources from the table, along with networks that no other task uses.
     pub(super) fn deny_traffic(
         &self,
         socket: &mut Socket,
         _lock: &TableState,
-        link: &Link,
+        links: &[Link],
     ) -> Result<()> {
         let routes = socket.routes().map_err(NetError::Host)?;
-        let unused = self.unused_guards(socket, &routes, Some(link.index))?;
-        let task_routes = routes.iter().filter(|r| is_task_route(r) && r.link == Some(link.index));
+        let unused = self.unused_guards(socket, &routes, links)?;
         let elements = NetState {
-            sources: task_routes.map(|r| (link.name.clone(), r.destination)).collect(),
+            sources: sources(links, &routes),
             networks: unused.iter().filter_map(|r| self.guarded_network(r)).collect(),
         };
         match self.nft.apply("deny task traffic", &render_remove(&self.names, &elements)) {
@@ -103,43 +103,37 @@ impl Net {
     pub(super) fn clean_up_stale(&self, socket: &mut Socket) -> Result<()> {
         let mut table = self.table.lock();
         let routes = socket.routes().map_err(NetError::Host)?;
-        let unused = self.unused_guards(socket, &routes, None)?;
+        let unused = self.unused_guards(socket, &routes, &[])?;
         delete_all(socket, unused)?;
         self.replace_table(socket, &mut table)
     }
 
-    /// The guard routes of networks that have no local task, ignoring the interface `leaving`.
+    /// The guard routes of networks that have no local task, ignoring the interfaces `leaving`.
     fn unused_guards<'a>(
         &self,
         socket: &mut Socket,
         routes: &'a [Route],
-        leaving: Option<u32>,
+        leaving: &[Link],
     ) -> Result<Vec<&'a Route>> {
-        let links: BTreeSet<u32> = self.task_links(socket)?.iter().map(|l| l.index).collect();
-        let remains =
-            |r: &&Route| r.link != leaving && r.link.is_some_and(|link| links.contains(&link));
+        let mut links: BTreeSet<u32> = self.task_links(socket)?.iter().map(|l| l.index).collect();
+        links.retain(|index| leaving.iter().all(|it| it.index != *index));
+        let remains = |r: &&Route| r.link.is_some_and(|link| links.contains(&link));
         let tasks: Vec<Ipv4Addr> = routes
             .iter()
             .filter(|r| is_task_route(r) && remains(r))
             .map(|r| r.destination)
             .collect();
         let used =
-            |guard_route: &Route| tasks.iter().any(|task| subnet_of(guard_route).contains(*task));
+            |guard_route: &Route| tasks.iter().any(|task| guard_route.subnet().contains(*task));
         Ok(routes.iter().filter(|r| self.is_guard(r) && !used(r)).collect())
     }
 
     /// Rebuilds the table from the kernel's interfaces and routes.
     pub(super) fn replace_table(&self, socket: &mut Socket, table: &mut TableState) -> Result<()> {
-        let mut state = NetState::default();
         let links = self.task_links(socket)?;
-        for route in socket.routes().map_err(NetError::Host)? {
-            if let Some(network) = self.guarded_network(&route) {
-                state.networks.insert(network);
-            } else if is_task_route(&route) {
-                let link = links.iter().find(|link| Some(link.index) == route.link);
-                state.sources.extend(link.map(|link| (link.name.clone(), route.destination)));
-            }
-        }
+        let routes = socket.routes().map_err(NetError::Host)?;
+        let networks = routes.iter().filter_map(|it| self.guarded_network(it)).collect();
+        let state = NetState { sources: sources(&links, &routes), networks };
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
         reconcile_subnet_rules(socket)?;
         let text = render(&self.names, &state) + &self.transit_rules();
@@ -175,7 +169,8 @@ impl Net {
     pub(super) fn is_task_link(&self, link: &Link) -> bool {
         let label = link.alias.as_deref().map(str::parse::<TaskId>);
         self.names.owns(&link.name)
-            && label.is_none_or(|task| task.is_ok_and(|task| self.names.link(task) == link.name))
+            && label
+                .is_none_or(|task| task.is_ok_and(|task| self.names.is_link_of(task, &link.name)))
     }
 
     const fn guard_route(&self, subnet: Subnet, reach: Connectivity) -> Route {
@@ -198,7 +193,7 @@ impl Net {
     pub(super) fn guarded_network(&self, route: &Route) -> Option<(Subnet, Connectivity)> {
         let reach =
             self.names.decode_guard_metric(route.metric).filter(|_| is_guard_route(route))?;
-        Some((subnet_of(route), reach))
+        Some((route.subnet(), reach))
     }
 }
 
@@ -209,8 +204,17 @@ fn new_warnings(last: &mut Vec<String>, current: Vec<String>) -> Vec<String> {
     added
 }
 
-const fn subnet_of(route: &Route) -> Subnet {
-    Subnet { base: route.destination, prefix: route.prefix }
+/// The valid pairs of interface and source. A task may use each of its addresses on each of its links.
+fn sources(links: &[Link], routes: &[Route]) -> BTreeSet<(String, Ipv4Addr)> {
+    let mut sources = BTreeSet::new();
+    for route in routes.iter().filter(|it| is_task_route(it)) {
+        let Some(link) = links.iter().find(|it| Some(it.index) == route.link) else { continue };
+        let is_sibling =
+            |it: &&Link| it.index == link.index || (it.alias.is_some() && it.alias == link.alias);
+        sources
+            .extend(links.iter().filter(is_sibling).map(|it| (it.name.clone(), route.destination)));
+    }
+    sources
 }
 
 /// Whether this is a guard route of any daemon.
@@ -238,7 +242,8 @@ fn delete_all(socket: &mut Socket, routes: Vec<&Route>) -> Result<()> {
 pub(super) fn reconcile_subnet_rules(socket: &mut Socket) -> Result<()> {
     let rules = socket.subnet_rules().map_err(NetError::Host)?;
     let routes = socket.routes().map_err(NetError::Host)?;
-    let guarded: Vec<Subnet> = routes.iter().filter(|r| is_guard_route(r)).map(subnet_of).collect();
+    let guarded: Vec<Subnet> =
+        routes.iter().filter(|r| is_guard_route(r)).map(Route::subnet).collect();
     for subnet in guarded.iter().filter(|subnet| !rules.contains(subnet)) {
         socket.add_subnet_rule(*subnet).map_err(NetError::Host)?;
     }

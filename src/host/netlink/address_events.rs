@@ -30,44 +30,59 @@ pub(crate) struct AddressEvents {
 impl AddressEvents {
     /// Subscribes to changes.
     pub(crate) fn open() -> io::Result<Self> {
-        Self::subscribe(GROUPS)
+        Ok(Self { socket: Async::new(subscribe(GROUPS)?)? })
     }
 
     /// Also subscribes to changes of interfaces, such as their MTU.
     pub(crate) fn open_with_links() -> io::Result<Self> {
-        Self::subscribe(GROUPS | LINK_GROUP)
-    }
-
-    fn subscribe(groups: u32) -> io::Result<Self> {
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let protocol = SockProtocol::NetlinkRoute;
-        let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
-        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-        Ok(Self { socket: Async::new(socket)? })
+        Ok(Self { socket: Async::new(subscribe(GROUPS | LINK_GROUP)?)? })
     }
 
     /// Waits until something has changed.
     pub(crate) async fn changed(&self) -> io::Result<()> {
         loop {
             self.socket.readable().await?;
-            if self.drain()? {
+            if drain(self.socket.get_ref(), MsgFlags::MSG_DONTWAIT)? {
                 return Ok(());
             }
         }
     }
+}
 
-    /// Reads all notifications and returns whether one is a change. Long messages are truncated.
-    fn drain(&self) -> io::Result<bool> {
-        let (mut buffer, mut changed) = ([0; 4096], false);
-        loop {
-            match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
-                Ok(length) => changed |= !is_floating_notification(&buffer[..length]),
-                // The kernel dropped messages.
-                Err(Errno::ENOBUFS) => changed = true,
-                Err(Errno::EINTR) => {}
-                Err(Errno::EAGAIN) => return Ok(changed),
-                Err(errno) => return Err(errno.into()),
-            }
+/// A blocking subscription to changes of routes, addresses and interfaces.
+pub(crate) struct RouteEvents(OwnedFd);
+
+impl RouteEvents {
+    pub(crate) fn open() -> io::Result<Self> {
+        subscribe(GROUPS | LINK_GROUP).map(Self)
+    }
+
+    /// Waits for a notification.
+    pub(crate) fn wait(&self) -> io::Result<()> {
+        drain(&self.0, MsgFlags::empty()).map(drop)
+    }
+}
+
+fn subscribe(groups: u32) -> io::Result<OwnedFd> {
+    let (flags, protocol) = (SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkRoute);
+    let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+    Ok(socket)
+}
+
+/// Reads all notifications, the first one with `flags`, and returns whether one is a change. Long
+/// messages are truncated.
+fn drain(socket: &OwnedFd, mut flags: MsgFlags) -> io::Result<bool> {
+    let (mut buffer, mut changed) = ([0; 4096], false);
+    loop {
+        match recv(socket.as_raw_fd(), &mut buffer, flags) {
+            Ok(length) => changed |= !is_floating_notification(&buffer[..length]),
+            // The kernel dropped messages.
+            Err(Errno::ENOBUFS) => changed = true,
+            Err(Errno::EINTR) => {}
+            Err(Errno::EAGAIN) => return Ok(changed),
+            Err(errno) => return Err(errno.into()),
         }
+        flags = MsgFlags::MSG_DONTWAIT;
     }
 }

@@ -17,6 +17,7 @@ const IFINFOMSG_LEN: usize = 16;
 /// Flags of a link (`IFF_*`).
 const UP: u32 = 1;
 const LOOPBACK: u32 = 8;
+const NO_ARP: u32 = 0x80;
 const MULTICAST: u32 = 0x1000;
 
 /// `IF_LINK_MODE_DORMANT` and `IF_OPER_DORMANT`.
@@ -44,6 +45,7 @@ pub struct Link {
     pub peer: Option<u32>,
     pub up: bool,
     pub loopback: bool,
+    pub has_arp: bool,
 }
 
 /// A veth pair to create, with one end in this namespace and the peer in another.
@@ -55,7 +57,7 @@ pub(crate) struct VethPair<'a> {
     pub mac: Mac,
     /// Name of the other end.
     pub peer_name: &'a str,
-    /// Hardware address of the other end.
+    /// Hardware address of the other end. If both ends share one, the other end uses no ARP.
     pub peer_mac: Mac,
     /// The namespace in which the peer is created.
     pub peer_netns: BorrowedFd<'a>,
@@ -72,8 +74,9 @@ impl Socket {
     /// # Errors
     /// `EOPNOTSUPP` if the kernel lacks veth support, or any other kernel error.
     pub(crate) fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
+        let flags = if pair.mac == pair.peer_mac { NO_ARP } else { 0 };
         let peer = [
-            ifinfomsg(0, 0, 0).to_vec(),
+            ifinfomsg(0, flags, flags).to_vec(),
             attribute(IFLA_IFNAME, pair.peer_name.as_bytes()),
             attribute(IFLA_ADDRESS, &pair.peer_mac),
             attribute(IFLA_MTU, &pair.mtu.to_ne_bytes()),
@@ -193,6 +196,7 @@ fn parse_link(response: &Response) -> Option<Link> {
         peer: None,
         up: flags & UP != 0,
         loopback: flags & LOOPBACK != 0,
+        has_arp: flags & NO_ARP == 0,
     };
     for (kind, value) in attributes(rest) {
         match kind {

@@ -23,7 +23,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
 
-pub(crate) use address_events::AddressEvents;
+pub(crate) use address_events::{AddressEvents, RouteEvents};
 pub(crate) use floating_ip::is_floating_label;
 pub use link::Link;
 pub(crate) use link::{Mac, VethPair};

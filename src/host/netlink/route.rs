@@ -3,14 +3,15 @@
 use std::net::Ipv4Addr;
 
 use nix::libc::{
-    IFA_ADDRESS, IFA_LOCAL, NDA_DST, NDA_LLADDR, NUD_PERMANENT, RT_SCOPE_LINK, RT_SCOPE_UNIVERSE,
-    RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC, RTA_PRIORITY, RTM_DELROUTE,
-    RTM_GETROUTE, RTM_NEWADDR, RTM_NEWNEIGH, RTM_NEWROUTE, RTN_UNICAST, RTN_UNREACHABLE,
-    RTN_UNSPEC,
+    IFA_ADDRESS, IFA_BROADCAST, IFA_LOCAL, NDA_DST, NDA_LLADDR, NUD_PERMANENT, RT_SCOPE_HOST,
+    RT_SCOPE_LINK, RT_SCOPE_UNIVERSE, RT_TABLE_LOCAL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF,
+    RTA_PREFSRC, RTA_PRIORITY, RTM_DELROUTE, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWNEIGH, RTM_NEWROUTE,
+    RTN_LOCAL, RTN_UNICAST, RTN_UNREACHABLE, RTN_UNSPEC, RTPROT_KERNEL,
 };
 
 use super::message::{Request, Response, attributes};
 use super::{CREATE, EXCLUSIVE, Link, Mac, REPLACE, Result, Socket};
+use crate::model::network::Subnet;
 
 /// `AF_INET` as the single byte used in message headers.
 pub(super) const INET: u8 = 2;
@@ -49,20 +50,43 @@ pub(crate) struct Route {
     pub protocol: u8,
 }
 
+impl Route {
+    pub(crate) const fn subnet(&self) -> Subnet {
+        Subnet { base: self.destination, prefix: self.prefix }
+    }
+}
+
 impl Socket {
-    /// Adds an address to an interface. Idempotent.
+    /// Adds an address to an interface, and with it the route to its subnet. Idempotent.
     pub(crate) fn add_address(
         &mut self,
         link: &Link,
         address: Ipv4Addr,
+        prefix: u8,
         local: bool,
     ) -> Result<()> {
         let scope = if local { RT_SCOPE_LINK } else { RT_SCOPE_UNIVERSE };
-        let mut header = vec![INET, 32, 0, scope];
+        let mut header = vec![INET, prefix, 0, scope];
         header.extend(link.index.to_ne_bytes());
-        let request = Request::new(RTM_NEWADDR, &header)
+        let mut request = Request::new(RTM_NEWADDR, &header)
             .with(IFA_ADDRESS, &address.octets())
             .with(IFA_LOCAL, &address.octets());
+        if prefix < 31 {
+            let broadcast = address.to_bits() | (u32::MAX >> prefix);
+            request = request.with(IFA_BROADCAST, &broadcast.to_be_bytes());
+        }
+        self.create_address(link, address, request)
+    }
+
+    /// Accepts packets for an address that the interface does not list. Idempotent.
+    pub(crate) fn add_local_route(&mut self, link: &Link, address: Ipv4Addr) -> Result<()> {
+        let header =
+            [INET, 32, 0, 0, RT_TABLE_LOCAL, RTPROT_KERNEL, RT_SCOPE_HOST, RTN_LOCAL, 0, 0, 0, 0];
+        let request = Request::new(RTM_NEWROUTE, &header).with(RTA_DST, &address.octets());
+        self.create_address(link, address, request.with_u32(RTA_OIF, link.index))
+    }
+
+    fn create_address(&mut self, link: &Link, address: Ipv4Addr, request: Request) -> Result<()> {
         let operation = format!("add the address {address} to {}", link.name);
         match self.change(&operation, request, CREATE | EXCLUSIVE) {
             Err(error) if error.is_already_exists() => Ok(()),

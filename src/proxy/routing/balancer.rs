@@ -22,6 +22,15 @@ const BACKOFF_US_MAX: u64 = 4_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BackendSlot(pub(crate) u32);
 
+impl BackendSlot {
+    /// The slot of a task that is dialled at its own address, which its successor may borrow. The
+    /// high bit separates it from the slots of a balancer.
+    pub(super) fn of_task(task: TaskId) -> Self {
+        let bytes = task.0.0.to_be_bytes().map(u32::from);
+        Self(bytes.iter().fold(0, |hash: u32, byte| hash.wrapping_mul(257) ^ byte) | (1 << 31))
+    }
+}
+
 /// The backend that a balancer chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Picked {

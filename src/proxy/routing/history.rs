@@ -160,6 +160,17 @@ mod tests {
     }
 
     #[test]
+    fn udp_session_ends_when_another_task_borrows_its_address() {
+        let target = Target::Address { network: NETWORK, address: address(1), port: 53 };
+        let mut routes = Routes::default();
+        routes.update(table(&[1]), 1, 1);
+        let slot = routes.pick(target, &[], 1).unwrap().slot;
+        assert!(routes.is_listed(target, slot));
+        routes.update(table(&[11]), 2, 2);
+        assert!(!routes.is_listed(target, slot));
+    }
+
+    #[test]
     fn departed_tasks_are_forgotten() {
         let mut history = History::default();
         history.update(&table(&[]), &table(&[1]), 0);

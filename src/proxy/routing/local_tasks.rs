@@ -1,6 +1,6 @@
 //! Identifies this node's tasks by their addresses. A task has one address on each of its networks.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, TaskId};
@@ -9,6 +9,8 @@ use crate::model::protocol::route::{OverlayRoute, RouteTable};
 #[derive(Debug, Default)]
 pub(crate) struct LocalTasks {
     tasks: BTreeMap<Ipv4Addr, TaskId>,
+    /// The addresses at which the proxy connects to published ports.
+    published: BTreeMap<Ipv4Addr, TaskId>,
     networks: BTreeMap<TaskId, Vec<NetworkId>>,
     addresses: BTreeMap<(TaskId, NetworkId), Ipv4Addr>,
 }
@@ -22,6 +24,11 @@ impl LocalTasks {
                 self.tasks.insert(*address, *task);
                 self.networks.entry(*task).or_default().push(*network);
                 self.addresses.insert((*task, *network), *address);
+            }
+        }
+        for backend in table.listeners().flat_map(|it| &it.backends) {
+            if let (IpAddr::V4(address), None) = (backend.addr.ip(), backend.node) {
+                self.published.insert(address, backend.task);
             }
         }
         self.networks.values_mut().for_each(|networks| networks.sort_unstable());
@@ -44,7 +51,7 @@ impl LocalTasks {
 
     /// Whether both addresses belong to the same task.
     pub(crate) fn is_same_task(&self, one: Ipv4Addr, other: Ipv4Addr) -> bool {
-        one == other
-            || self.tasks.get(&one).is_some_and(|task| self.tasks.get(&other) == Some(task))
+        let task = |address| self.tasks.get(&address).or_else(|| self.published.get(&address));
+        one == other || task(one).is_some_and(|it| task(other) == Some(it))
     }
 }

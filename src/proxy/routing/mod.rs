@@ -158,7 +158,8 @@ impl Routes {
         match self.table.overlay(&OverlayKey::Task(address))? {
             OverlayRoute::Task { network: actual, task, node, .. } if *actual == network => {
                 let addr = SocketAddr::from((address, port));
-                Some(Picked { slot: BackendSlot(0), task: *task, addr, node: *node, last: true })
+                let slot = BackendSlot::of_task(*task);
+                Some(Picked { slot, task: *task, addr, node: *node, last: true })
             }
             _ => None,
         }
@@ -223,8 +224,8 @@ impl Routes {
     /// Whether a client assigned to this backend may keep using it.
     pub(super) fn is_listed(&mut self, target: Target, slot: BackendSlot) -> bool {
         match target {
-            Target::Address { address, .. } if !self.services.contains_key(&address) => {
-                self.table.overlay(&OverlayKey::Task(address)).is_some()
+            Target::Address { network, address, port } if !self.services.contains_key(&address) => {
+                self.task_at(network, address, port).is_some_and(|it| it.slot == slot)
             }
             _ => self.balancer(target).is_some_and(|balancer| balancer.is_listed(slot)),
         }

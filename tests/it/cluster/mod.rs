@@ -35,6 +35,7 @@ mod hostnames;
 mod idle;
 mod image_gc;
 mod image_transfer;
+mod interfaces;
 mod isolated_worker;
 mod joins;
 mod lan_discovery;

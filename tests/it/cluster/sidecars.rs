@@ -306,3 +306,49 @@ fn the_kill_switch_allows_the_listed_subnets_but_no_dns() {
     }
     run_checked(node.command("nft").arg("delete table ip seen"));
 }
+
+#[test]
+fn the_kill_switch_follows_the_private_routes_of_its_owner() {
+    let mut cluster = start(&[]);
+    let _server = VpnServer::start(&cluster.nodes[0]);
+    let public = "address add 198.51.100.1/32 dev lo";
+    run_checked(cluster.nodes[0].command("ip").args(public.split(' ')));
+    let services = &format!(
+        "
+  vpn: {{<<: *base, cap_add: [NET_ADMIN], devices: [/dev/net/tun], volumes: {:?}, networks: [a, b]}}
+  app: {{<<: *base, network_mode: 'service:vpn'}}
+networks: {{a: {{ipam: {{config: [{{subnet: 172.28.0.0/24}}]}}}}, b: }}",
+        host_programs()
+    );
+    run(&cluster, UP, services);
+    cluster.nodes[0].stop_daemon();
+    cluster.nodes[0].start_daemon();
+    let node = &cluster.nodes[0];
+    let ip = |command: &str| wait_output(node, "app_vpn", &format!("/usr/bin/ip {command}"), "");
+    let assert_blocked = |script| node.fails(&["exec", "app_app", "sh", "-c", script]);
+    let warnings = || run(&cluster, "compose -p app ps", services).err;
+    ip("route add default via 172.28.0.1 table 200");
+    ip("route add 198.51.100.0/24 via 172.28.0.1");
+    assert_eq!(warnings(), "");
+    assert_blocked("ping -c1 -W1 10.9.0.99");
+    assert!(warnings().contains("kill_switch: false"));
+    assert!(node.fails(&["check", "--cluster"]).out.contains("app_vpn"));
+
+    ip("route add 10.9.0.96/29 via 172.28.0.1 table 199");
+    wait_output(node, "app_app", "ping -c1 10.9.0.99", "1 packets received");
+    wait_output(node, "app_vpn", "ping -c1 198.51.100.1", "1 packets received");
+    assert_blocked("ping -c1 -W1 198.51.100.1");
+    assert_blocked("ping -c1 -W1 -I eth1 10.9.0.1");
+    assert_blocked("nslookup -timeout=1 -type=a example.test 10.9.0.99");
+    ip("route del 10.9.0.96/29 table 199");
+    wait_output(node, "app_app", "ping -c1 10.9.0.99 || echo blocked", "blocked");
+
+    for command in ["tuntap add tun0 mode tun", "link set tun0 up", "route add 0/1 dev tun0"] {
+        ip(command);
+    }
+    node.wait("the warning ends", || warnings().is_empty().then_some(()));
+    ip("link del tun0");
+    assert_blocked("ping -c1 -W1 10.9.0.99");
+    assert_eq!(warnings(), "");
+    run_checked(node.command("nft").arg("delete table ip seen"));
+}

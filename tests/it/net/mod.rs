@@ -161,10 +161,11 @@ fn task(n: u8, networks: &[u8]) -> TaskNet {
         network: NetworkId::new(u128::from(*network)),
         address: address(*network, n),
         subnet: subnet(*network),
+        gateway: address(*network, 254),
         reach: isolation(*network),
     };
     let addresses = networks.iter().map(address).collect();
-    TaskNet { task: task_id(n), addresses, has_default_route: true }
+    TaskNet { has_link_per_network: true, ..TaskNet::new(task_id(n), addresses) }
 }
 
 /// Network 8 isolates tasks from each other. Network 9 is internal.

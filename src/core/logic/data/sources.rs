@@ -138,6 +138,7 @@ pub fn sample_task(service: &Service, slot: u64) -> Task {
         adopted_from: None,
         container: None,
         standing: <_>::default(),
+        is_sole_replica: false,
     }
 }
 

@@ -472,7 +472,11 @@ impl DnsNames {
             IpAddr::V6(_) => None,
         };
         let tasks: Vec<Ipv4Addr> = service.backends.iter().filter_map(v4).collect();
-        let addresses = service.vip.map_or_else(|| tasks.clone(), |vip| vec![vip]);
+        // After a scale-up, the virtual IP leads only to the task that has borrowed it.
+        let reaches_all =
+            |vip: &Ipv4Addr| tasks.is_empty() || !service.task_addresses.contains(vip);
+        let addresses =
+            service.vip.filter(reaches_all).map_or_else(|| tasks.clone(), |vip| vec![vip]);
         // This prefix is reserved for the resolver.
         let aliases =
             service.aliases.iter().filter(|alias| !alias.starts_with(NETWORK_NAME_PREFIX));

@@ -48,6 +48,20 @@ pub(super) fn choose(tx: &Transaction<'_>, slot: &[TaskId], task: &Task) -> Opti
     })
 }
 
+/// The value of [`Task::is_sole_replica`] for a task that is about to get its addresses.
+pub(super) fn is_sole_replica(tx: &Transaction<'_>, task: &Task) -> bool {
+    let service = tx.service();
+    let has_vip = |network| service.vips.iter().any(|it| it.network == network);
+    task.is_from_compose()
+        && service.spec.has_one_slot()
+        && service.spec.schedule.is_none()
+        && !service.vips.is_empty()
+        && task.spec.attached_networks().all(has_vip)
+        && !super::update::starts_first(tx)
+        && has_level(tx)
+        && tx.store.nodes().all(|it| it.feature_level() >= LEVEL)
+}
+
 /// Marks the containers that a slot has left on other nodes, which cannot know that themselves.
 pub(super) fn mark_moved(tx: &mut Transaction<'_>) {
     if !(is_compose(&tx.service().spec.labels) && has_level(tx)) {

@@ -82,7 +82,8 @@ pub(super) fn take_over(tx: &mut Transaction<'_>, task: &Task, old: &[TaskId]) -
         .iter()
         .any(|id| tx.task(*id).is_some_and(|it| it.container_id() == task.container_id()));
     // If both do not fit on the node at once, start-first would wait forever.
-    if !is_restart && update::starts_first(tx) && tx.nodes().fits_without_replacing(task) {
+    let starts_first = !is_restart && !task.is_sole_replica && update::starts_first(tx);
+    if starts_first && tx.nodes().fits_without_replacing(task) {
         return true;
     }
     let prepared = (is_restart || task.status.state >= TaskState::Ready)
@@ -116,7 +117,7 @@ fn has_exclusive_resource(task: &Task) -> bool {
     let (spec, container) = (&task.spec, &task.spec.container);
     task.stops_on_disconnect()
         || spec.uses_host_network()
-        || spec.excludes_overlap()
+        || task.excludes_overlap()
         || task.ports.iter().any(|port| port.mode == PublishMode::Host)
         || !container.devices.is_empty()
         || !container.options.device_rules.is_empty()

@@ -203,6 +203,9 @@ fn allocate_vips(tx: &mut Transaction<'_>) -> Result<(), String> {
 /// False if the task has to wait.
 fn place(tx: &mut Transaction<'_>, id: TaskId, slot_tasks: &[TaskId], slot: &SlotHints) -> bool {
     let Some(mut task) = tx.task(id).cloned() else { return true };
+    if task.addresses.is_empty() {
+        task.is_sole_replica = containers::is_sole_replica(tx, &task);
+    }
     allocator::fixed::lend(tx.service(), &mut task);
     if let Err(error) = allocator::addresses(tx.store, &mut tx.picker, &mut task) {
         mark_waiting(tx, id, TaskState::New, "created", error.to_string());

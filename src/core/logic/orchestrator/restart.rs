@@ -271,7 +271,7 @@ fn start_time(tx: &Transaction<'_>, service_state: &mut ServiceState, task: &Tas
 /// Whether the task must never run beside another one of its slot.
 fn conflicts_with_slot(tx: &mut Transaction<'_>, task: &Task) -> bool {
     exclusive_volume(&task.spec, tx.service().spec.mode).is_some()
-        || task.spec.excludes_overlap()
+        || task.excludes_overlap()
         || (task.is_assigned() && !tx.nodes().fits_without_replacing(task))
 }
 

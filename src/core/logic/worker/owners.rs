@@ -32,7 +32,7 @@ impl Owners {
             let has_started = matches!(state.host, HostState::Running | HostState::Exited)
                 || state.current_action == Some(ActionKind::Start)
                 || (state.is_terminal() && !state.is_cleaned_up());
-            has_started && (spec.sharing().has_owner_role() || spec.takes_service_addresses())
+            has_started && (spec.sharing().has_owner_role() || state.task.takes_service_addresses())
         });
         let owner = |state: &TaskMachine| Owner {
             task: Arc::clone(&state.task),

@@ -10,6 +10,8 @@ pub const KIND_NETWORK: &str = "network";
 pub const KIND_DISK: &str = "disk";
 /// [`Warning::kind`]: the kernel ignores memory limits. It matters only to services that have one.
 pub const KIND_MEMORY_LIMIT: &str = "memory-limit";
+/// [`Warning::kind`]: a kill switch blocks the members of a service that has never had a tunnel.
+pub const KIND_KILL_SWITCH: &str = "kill-switch";
 /// [`Warning::kind`]: any other problem.
 pub const KIND_OTHER: &str = "other";
 
@@ -39,6 +41,8 @@ engine! {
         omit {
             /// The refused port, such as `80/tcp`.
             port: String,
+            /// The name of the service with the kill switch.
+            service: String,
         }
     }
 
@@ -115,6 +119,6 @@ pub const TUNNEL: &str = "tunnel";
 impl Warning {
     #[must_use]
     pub fn new(kind: &str, text: String) -> Self {
-        Self { kind: kind.to_owned(), text, port: String::new() }
+        Self { kind: kind.to_owned(), text, ..Self::default() }
     }
 }

@@ -261,7 +261,10 @@ impl ActionRunner {
             }
             prepared_bundle?;
             self.ensure_open()?;
-            let opened = spawn_net_step(Net::allow_task)?;
+            // The predecessor of a sole replica may still have its addresses.
+            let opened = (!prepare.task.is_sole_replica)
+                .then(|| spawn_net_step(Net::allow_task))
+                .transpose()?;
             let redirected = spawn_scoped(scope, move || {
                 if let Some(net) = net.as_ref() {
                     self.redirect(net, &prepare.task);
@@ -269,7 +272,7 @@ impl ActionRunner {
             })?;
             let created = self.runtime.create(task);
             join_thread(redirected)?;
-            join_thread(opened)?.map_err(network_error)?;
+            opened.map_or(Ok(Ok(())), join_thread)?.map_err(network_error)?;
             join_thread(recorded)?.map_err(|err| StepError::host(error_chain::format(&err)))?;
             created.map(|()| None).map_err(StepError::starting)
         })?;

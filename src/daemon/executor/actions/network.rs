@@ -13,7 +13,7 @@ use crate::model::service::sharing::Share;
 use crate::model::task::Task;
 
 impl ActionRunner {
-    /// Returns the network to set up now. A task that shares its network or borrows its addresses
+    /// Returns the network to set up now. A task that shares its network or has a fixed address
     /// gets only a namespace here, because its predecessor may still be running.
     pub(super) fn prepare_network(
         &self,
@@ -24,7 +24,7 @@ impl ActionRunner {
             {
                 (Some(owner), _) => self.net.join_network(task.id, owner),
                 (None, Some(net)) if task.spec.takes_service_addresses() => {
-                    self.net.ensure_until(&net, Step::Configured).map(drop)
+                    self.net.setup_task(&net).map(drop)
                 }
                 (None, net) => return Ok(net),
             };
@@ -36,21 +36,22 @@ impl ActionRunner {
         &self,
         TaskRecord { task, networks, .. }: &TaskRecord,
     ) -> Result<(), StepError> {
-        let net = task_net(task, networks).filter(|_| task.spec.takes_service_addresses());
+        let net = task_net(task, networks).filter(|_| task.takes_service_addresses());
+        let is_set_up_here = net.is_some() || task.spec.sharing().network != Share::None;
         if let Some(net) = net {
+            if !task.spec.takes_service_addresses() {
+                return self.net.allow_task(&net).map_err(|err| failed(task.id, &err));
+            }
             if task.spec.sharing().network == Share::Owner {
                 self.take_over_network(task, &net)?;
             }
             self.net.ensure_until(&net, Step::Allowed).map_err(|err| failed(task.id, &err))?;
             self.redirect(&net, task);
+            if task.spec.sharing().kill_switch {
+                self.net.watch_tunnel(self.net.shared_dir(&task.service_name));
+            }
         }
-        for (name, value) in task
-            .spec
-            .container
-            .sysctls
-            .iter()
-            .filter(|_| task.spec.sharing().network != Share::None)
-        {
+        for (name, value) in task.spec.container.sysctls.iter().filter(|_| is_set_up_here) {
             if let Some(name) = name.strip_prefix("net.") {
                 self.net.set_sysctl(task.id, name, value).map_err(|err| failed(task.id, &err))?;
             }
@@ -96,8 +97,8 @@ impl ActionRunner {
         })
     }
 
-    /// Redirects published ports and DNS queries. A failure does not reject the task: most work
-    /// without these rules, and kernels forbid them in unprivileged containers.
+    /// Redirects published ports, DNS queries and gateways. A failure does not reject the task: most
+    /// work without these rules, and kernels forbid them in unprivileged containers.
     pub(super) fn redirect(&self, net: &TaskNet, task: &Task) {
         if let Err(err) = self.net.redirect_ports(net, &task.ports) {
             log::warn!(
@@ -107,11 +108,9 @@ impl ActionRunner {
                 error_chain::format(&err)
             );
         }
-        if !task.spec.networks.is_empty() {
-            let result =
-                self.net.redirect_dns(net, &mesh::name_servers(task.spec.container.dns.as_ref()));
-            log_err_chain!(warn, result, "task {} has no resolver on 127.0.0.11", net.task);
-        }
+        let servers = mesh::name_servers(task.spec.container.dns.as_ref());
+        let result = self.net.connect_to_node(net, &servers);
+        log_err_chain!(warn, result, "task {} cannot reach its gateway or 127.0.0.11", net.task);
     }
 }
 

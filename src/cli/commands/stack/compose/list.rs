@@ -12,6 +12,7 @@ use crate::cli::commands::container::ls::{COMMAND_CHARS, details};
 use crate::cli::commands::stack::cluster::{self, stack_of};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
+use crate::cli::node_warnings;
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::text::{capitalize, ellipsis, short_id};
@@ -79,6 +80,9 @@ pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Re
             let container = containers.iter().find(|it| it.id == *container_id(replica.task));
             if container.is_some_and(|it| it.state == "paused") {
                 replica.state = "paused";
+            }
+            if replica.state == "running" && !args.quiet {
+                node_warnings::report_kill_switch(ctx, service, replica.task)?;
             }
             // The manager has not acted on this exit, for example because its disk is full.
             let Task { desired_state, status, .. } = replica.task;

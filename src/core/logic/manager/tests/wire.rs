@@ -688,7 +688,12 @@ fn level_11_messages() {
 
     let id = sample::task().id;
     golden.add_command(replica_command());
-    let task = Task { container: Some(id), standing: ContainerStanding::Moved, ..sample::task() };
+    let task = Task {
+        container: Some(id),
+        standing: ContainerStanding::Moved,
+        is_sole_replica: true,
+        ..sample::task()
+    };
     golden.add("container", &assignments(task), wire::encode_assignments, wire::decode_assignments);
     expect_file!["../../../../../tests/data/wire/messages-level-11.txt"].assert_eq(&golden.text);
 }
