@@ -80,6 +80,9 @@ impl World {
 
     /// Checks a task whose container has just started.
     pub(super) fn check_group_start(&mut self, task: &Task) {
+        if task.is_sole_replica {
+            self.count("starts of sole replicas");
+        }
         if task.spec.sharing().joined().next().is_some() {
             *self.counts.entry(REQUIRED_EVENTS[0]).or_default() += 1;
         }

@@ -139,6 +139,9 @@ impl World {
         }
         if self.scenario.volumes {
             volumes::add_volume(&mut spec, number);
+        } else if self.options.seed.is_multiple_of(3) && !spec.task.networks.is_empty() {
+            // With one replica, the task borrows its virtual IP.
+            spec.task.container.labels.extend(volumes::compose_labels());
         }
         if self.rng.one_in(4) {
             spec.endpoint.ports.iter_mut().for_each(|port| port.mode = PublishMode::Host);
