@@ -61,6 +61,13 @@ pub(super) fn render_gateway_table(task: &TaskNet, node: Ipv4Addr) -> String {
     let gateways = task.elements(|it| it.gateway.to_string());
     let subnets = task.elements(|it| it.subnet.to_string());
     let links = (0..task.interfaces().len()).map(name).collect::<Vec<_>>().join(", ");
+    // The node ignores internal addresses, so a task with outbound access calls it from that address.
+    let source = task.outbound().address;
+    let internal = task.addresses.iter().filter(|it| it.reach == Connectivity::Internal);
+    let rule = |TaskAddress { address, gateway, .. }: &TaskAddress| {
+        format!("\t\tip saddr {address} ct original ip daddr {gateway} snat to {source}\n")
+    };
+    let from_internal: String = internal.map(rule).collect();
     format!(
         "add table ip skep_gateway
 flush table ip skep_gateway
@@ -73,6 +80,9 @@ table ip skep_gateway {{
 		type nat hook prerouting priority -90; policy accept;
 		ip daddr {{ {gateways} }} dnat to {node}
 	}}
+	chain from_internal {{
+		type nat hook postrouting priority 110; policy accept;
+{from_internal}	}}
 	chain postrouting {{
 		type filter hook postrouting priority 0; policy accept;
 		ip daddr {{ {subnets}, 224.0.0.0/4, 255.255.255.255 }} accept

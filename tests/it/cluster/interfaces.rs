@@ -35,6 +35,8 @@ networks:
     assert_eq!(routes.trim(), expected);
     web(&format!("wget -qO- http://db/{CLIENT}"), "from 172.29.0.5.");
     web(&format!("wget -qO- http://172.28.0.254:8080/{CLIENT}"), "from ");
+    web("ping -c1 172.29.0.1", "1 packets received");
+    node.fails(&["exec", "app_db", "ping", "-c1", "-W1", "172.29.0.1"]);
     let gateway = "$(ip route | awk '/default/ {print $3}')";
     wait_output(node, "app_plain", &format!("wget -qO- http://{gateway}:8080/{CLIENT}"), "from ");
     assert!(!wait_output(node, "app_db", "ip route", "172.29.0.0/16").contains("default"));

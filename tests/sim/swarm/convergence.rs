@@ -216,11 +216,13 @@ impl World {
             .collect();
         let tasks = serving.keys().filter_map(|id| at(self.reference.store.task(*id)?));
         let tasks: BTreeSet<Ipv4Addr> = tasks.collect();
-        let service_addresses = vip.map_or_else(|| tasks.clone(), |vip| [vip].into());
+        // A borrowed virtual IP leads to one task, so the name must then list them all.
+        let balanced = vip.filter(|vip| !tasks.contains(vip));
+        let service_addresses = balanced.map_or_else(|| tasks.clone(), |vip| [vip].into());
         self.machines.iter().filter(|it| it.runtime.running().any(|(_, task)| on(task))).all(|it| {
             let vip_routes_match = vip.is_none_or(|vip| {
                 if let Some(OverlayRoute::Task { task, node, .. }) = it.table.overlay(&OverlayKey::Task(vip)) {
-                    return serving == [(*task, node.unwrap_or(it.id))].into();
+                    return serving.get(task) == Some(&node.unwrap_or(it.id));
                 }
                 let found = it.table.overlay(&OverlayKey::Service(vip));
                 let Some(OverlayRoute::Service { backends, .. }) = found else { return false };
