@@ -18,7 +18,7 @@ use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 
 /// Treats the spec as an update if a service has its name, and otherwise as a new service. With
 /// `replace`, the client will remove that service first, so the mode may change. `removed` lists the
-/// IDs of other services that it will remove, which frees their addresses.
+/// IDs of other services that it will remove or detach, which frees their addresses.
 pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let mut requested_spec: ServiceSpec = http_request.json()?;
     let view = api.engine.view()?;

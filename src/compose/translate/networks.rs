@@ -207,7 +207,8 @@ fn address_pool(ipam: &Field<'_>) -> Option<Ipam> {
     let (subnet, range) = (parse_subnet("subnet"), parse_subnet("ip_range"));
     let gateway = pool.get("gateway").and_then(|it| it.parse(str::parse::<std::net::Ipv4Addr>));
     let mut inner = gateway.into_iter().chain(range.map(|range| range.base));
-    if inner.any(|address| !subnet.is_some_and(|subnet| subnet.contains(address))) {
+    let is_wider = range.zip(subnet).is_some_and(|(range, subnet)| range.prefix < subnet.prefix);
+    if is_wider || inner.any(|address| !subnet.is_some_and(|subnet| subnet.contains(address))) {
         pool.error("gateway and ip_range must be inside `subnet`");
     }
     let config = IpamConfig {

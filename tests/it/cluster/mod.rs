@@ -1,5 +1,6 @@
 //! Multi-node tests, with daemons in separate network namespaces on one bridge.
 
+mod address_changes;
 mod builds;
 mod faults;
 mod fixed_addresses;

@@ -57,7 +57,7 @@ pub(super) fn deploy_observed(
     observer: Observer<'_>,
 ) -> Result<(), CliError> {
     super::build::run(ctx, &mut stack, options)?;
-    let mut plan = Plan::new(ctx, stack, options)?;
+    let mut plan = Plan::new(ctx, &stack, options)?;
     plan.notes.iter().try_for_each(|note| ctx.print_line(note))?;
     if options.dry_run {
         return plan.describe().iter().try_for_each(|line| ctx.print_line(line));
@@ -65,10 +65,8 @@ pub(super) fn deploy_observed(
     if let Some(files) = &options.files {
         super::project_files::store(&plan.stack, files, ctx)?;
     }
-    for network in &plan.networks {
-        ctx.print_line(&format!("Creating network {}", network.name))?;
-        let created = ctx.client.post("/networks/create", network);
-        created.map_err(failed_to("create", "network", &network.name))?;
+    if plan.addresses.is_empty() {
+        create_networks(ctx, &plan)?;
     }
     let secrets = write_payloads(ctx, &plan.secrets)?;
     let configs = write_payloads(ctx, &plan.configs)?;
@@ -92,6 +90,11 @@ pub(super) fn deploy_observed(
         let claimed = ctx.client.post("/skep/bind-claims", claim);
         claimed.map_err(failed_to("claim", "bind source", &claim.path))?;
     }
+    if !plan.addresses.is_empty() {
+        plan.addresses.detach(ctx, &plan.stack)?;
+        create_networks(ctx, &plan)?;
+        plan.addresses.attach(&ctx.client, &mut plan.services)?;
+    }
     // The services that run need their standbys even if another has failed.
     let rollout = Rollout::new(&plan, options).run(ctx, observer);
     let standbys = super::standbys::apply(&plan.services, ctx);
@@ -100,6 +103,15 @@ pub(super) fn deploy_observed(
     }
     rollout.and(standbys)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
+}
+
+fn create_networks(ctx: &mut Context, plan: &Plan) -> Result<(), CliError> {
+    for network in &plan.networks {
+        ctx.print_line(&format!("Creating network {}", network.name))?;
+        let created = ctx.client.post("/networks/create", network);
+        created.map_err(failed_to("create", "network", &network.name))?;
+    }
+    Ok(())
 }
 
 /// Returns the IDs of the new objects by name.

@@ -1,5 +1,6 @@
 //! `stack …`: applications that Compose files describe.
 
+mod addresses;
 mod build;
 mod cluster;
 pub(crate) mod compose;
@@ -11,6 +12,7 @@ mod images;
 mod list;
 pub mod load;
 mod logs;
+mod networks;
 mod options;
 mod order;
 mod payloads;

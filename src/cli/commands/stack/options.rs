@@ -27,6 +27,8 @@ pub(super) struct DeployOptions {
     pub ignore_orphans: bool,
     /// Existing services keep their definition, and are only started or scaled.
     pub keep_definitions: bool,
+    /// Changed networks are created again, and services give up the addresses that others need.
+    pub change_addresses: bool,
     /// New services are created stopped, and those that are down stay down.
     pub no_start: bool,
     /// What the managers keep once the plan is valid.

@@ -1,5 +1,6 @@
 //! Compares a stack with the cluster and lists the changes. Planning writes nothing.
 
+use super::addresses::{AddressPlan, AddressPlanner};
 use super::cluster::{Cluster, stack_of};
 use super::images::{Images, digest_note};
 use super::options::DeployOptions;
@@ -7,7 +8,7 @@ use super::payloads::PayloadPlan;
 use super::progress::{Snapshot, has_ended};
 use super::remove::Removal;
 use super::services::{Planner, ServicePlan, image_of, needs_replacement};
-use super::{data_plan, load, order, resources, restarts, socket};
+use super::{data_plan, load, networks, order, resources, restarts, socket};
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::context::Context;
@@ -30,6 +31,7 @@ pub(super) struct Plan {
     pub notes: Vec<String>,
     /// The services that `--prune` removes, and those that are created again.
     pub prune: Vec<Removal>,
+    pub addresses: AddressPlan,
     pub networks: Vec<NetworkCreate>,
     pub secrets: PayloadPlan,
     pub configs: PayloadPlan,
@@ -44,39 +46,42 @@ impl Plan {
     /// Prints warnings, and fails with all errors that the cluster would report.
     pub(super) fn new(
         ctx: &mut Context,
-        stack: Stack,
+        stack: &Stack,
         options: &DeployOptions,
     ) -> Result<Self, CliError> {
         let cluster = Cluster::fetch(&ctx.client, &stack.name)?;
         let mut diagnostics = Diagnostics::default();
-        let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
-        check_resources(ctx, &stack, &cluster, &mut diagnostics)?;
+        let networks = networks::plan(&ctx.client, stack, &cluster, options, &mut diagnostics)?;
+        check_resources(ctx, stack, &cluster, &mut diagnostics)?;
         let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
         let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
         let is_compose = stack.defaults == Defaults::Compose;
-        let (orphans, mut prune) = find_orphans(&stack, &cluster, options.prune);
+        let (orphans, mut prune) = find_orphans(stack, &cluster, options.prune);
+        let can_release = |service: &&Service| {
+            (is_compose && stack_of(&service.spec.labels) == Some(&stack.name))
+                || prune.iter().any(|it| it.id == service.id)
+        };
         let mut planner = Planner {
             cluster: &cluster,
             secrets: &secrets,
             configs: &configs,
             images: Images::new(stack.defaults, options),
             with_registry_auth: options.with_registry_auth,
-            pruned: prune.iter().map(|it| &*it.id).collect::<Vec<_>>().join(","),
+            releasing: cluster.services.iter().filter(can_release).collect(),
+            outdated_networks: &networks.outdated,
         };
-        let plans = stack.services.into_iter().map(|it| planner.plan(ctx, it, &mut diagnostics));
+        let plans = stack.services.iter().map(|it| planner.plan(ctx, it.clone(), &mut diagnostics));
         let mut services = plans.filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
         services.iter_mut().for_each(|it| it.is_skipped = options.skipped.contains(it.name()));
         services.iter_mut().for_each(keep_job_unnamed);
-        let context = DeployContext {
-            orphans: orphans.iter().map(|it| it.spec.name.clone()).collect(),
-            prune: options.prune,
-            external_volumes: stack.external_volumes.into_iter().map(|(name, _)| name).collect(),
-        };
-        let plan_data = |all: &[ServicePlan]| data_plan::fetch(&ctx.client, all, &context);
-        let socket_notes = socket::place(&mut services, &cluster, &plan_data, &mut diagnostics)?;
-        let data = plan_data(&services)?;
-        let mut notes = data_plan::apply(&data, &mut services, &mut diagnostics);
-        notes.extend(socket_notes);
+        let (data, mut notes) = place(
+            ctx,
+            stack,
+            &cluster,
+            (&orphans, options.prune),
+            &mut services,
+            &mut diagnostics,
+        )?;
         let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
         let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
         remove_skipped(&mut services, &options.skipped, &mut diagnostics);
@@ -87,6 +92,9 @@ impl Plan {
             order::port_holders(&ctx.client, cluster.feature_level, &services, &retained)?;
         order::check_ports(&mut services, &holders, &mut diagnostics);
         super::standbys::check(&services, &cluster, &mut diagnostics);
+        let (recreated, may_recreate) = (&networks.recreated, options.change_addresses);
+        let planner = AddressPlanner { stack, cluster: &cluster, recreated, may_recreate };
+        let addresses = planner.plan(&mut services, &retained, &mut diagnostics);
         let services = order::sort(services, &mut diagnostics);
         notes.extend(services.iter().flat_map(service_notes));
         let kept = orphans.iter().filter(|_| !options.prune && !options.ignore_orphans);
@@ -95,20 +103,14 @@ impl Plan {
             use_compose_flags(&mut diagnostics, &mut notes);
         }
         load::report(diagnostics)?;
-        for warning in exited.into_iter().chain(defaults_warning(stack.defaults_warning, &services))
-        {
-            ctx.print_error(&format!("WARNING: {warning}"))?;
-        }
-        if options.with_registry_auth && !is_compose {
-            warn_without_login(ctx, &services)?;
-        }
-        let Stack { name: stack, defaults, .. } = stack;
+        warn(ctx, stack, &services, exited, options)?;
         let mut plan = Self {
-            stack,
-            defaults,
+            stack: stack.name.clone(),
+            defaults: stack.defaults,
             notes,
             prune,
-            networks,
+            addresses,
+            networks: networks.create,
             secrets,
             configs,
             data,
@@ -130,6 +132,13 @@ impl Plan {
     pub(super) fn describe(&self) -> Vec<String> {
         let remove = |it: &Removal| format!("Would remove {} {}", it.kind, it.name);
         let mut lines: Vec<String> = self.prune.iter().map(remove).collect();
+        for service in &self.addresses.services {
+            lines.push(format!(
+                "Would stop service {} to change its address",
+                service.current.spec.name
+            ));
+        }
+        lines.extend(self.addresses.networks.iter().map(remove));
         lines.extend(self.networks.iter().map(|it| format!("Would create network {}", it.name)));
         for PayloadPlan { kind, create, relabel, .. } in [&self.secrets, &self.configs] {
             lines.extend(create.iter().map(|it| format!("Would create {kind} {}", it.name)));
@@ -153,6 +162,45 @@ impl Plan {
         lines.extend(self.obsolete.iter().map(remove));
         lines
     }
+}
+
+/// Places the services with their data and the API socket. Also returns the notes about that.
+fn place(
+    ctx: &Context,
+    stack: &Stack,
+    cluster: &Cluster,
+    (orphans, prune): (&[Service], bool),
+    services: &mut [ServicePlan],
+    diagnostics: &mut Diagnostics,
+) -> Result<(DeployPlan, Vec<String>), CliError> {
+    let context = DeployContext {
+        orphans: orphans.iter().map(|it| it.spec.name.clone()).collect(),
+        prune,
+        external_volumes: stack.external_volumes.iter().map(|(name, _)| name.clone()).collect(),
+        ..DeployContext::default()
+    };
+    let plan_data = |all: &[ServicePlan]| data_plan::fetch(&ctx.client, all, &context);
+    let socket_notes = socket::place(services, cluster, &plan_data, diagnostics)?;
+    let data = plan_data(services)?;
+    let mut notes = data_plan::apply(&data, services, diagnostics);
+    notes.extend(socket_notes);
+    Ok((data, notes))
+}
+
+/// Prints `warnings`, and those about the deploy as a whole.
+fn warn(
+    ctx: &mut Context,
+    stack: &Stack,
+    services: &[ServicePlan],
+    mut warnings: Vec<String>,
+    options: &DeployOptions,
+) -> Result<(), CliError> {
+    warnings.extend(defaults_warning(stack.defaults_warning.clone(), services));
+    warnings.iter().try_for_each(|it| ctx.print_error(&format!("WARNING: {it}")))?;
+    if options.with_registry_auth && stack.defaults == Defaults::Swarm {
+        warn_without_login(ctx, services)?;
+    }
+    Ok(())
 }
 
 fn check_resources(

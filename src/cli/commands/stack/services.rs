@@ -122,8 +122,10 @@ pub(super) struct Planner<'a> {
     pub configs: &'a PayloadPlan,
     pub images: Images<'a>,
     pub with_registry_auth: bool,
-    /// The IDs of the services that the deploy removes first, separated by commas.
-    pub pruned: String,
+    /// The services whose addresses the deploy can free.
+    pub releasing: Vec<&'a Service>,
+    /// The names of the networks that do not have the file's addresses yet.
+    pub outdated_networks: &'a [&'a str],
 }
 
 impl Planner<'_> {
@@ -173,7 +175,7 @@ impl Planner<'_> {
         let auth = registry_auth.as_deref();
         let client = ctx.client.with_registry_auth(auth);
         let check = |spec: &ServiceSpec, query: &str| {
-            check(&client, self.cluster, spec, query, &self.pruned)
+            check(&client, self.cluster, spec, query, &self.releasing, self.outdated_networks)
         };
         let check = match self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check) {
             Ok(check) => check,
@@ -213,17 +215,22 @@ fn check(
     cluster: &Cluster,
     spec: &ServiceSpec,
     query: &str,
-    pruned: &str,
+    releasing: &[&Service],
+    outdated_networks: &[&str],
 ) -> Result<ServiceCheck, CliError> {
     let mut request = spec.clone();
     let exists = |name: &str| PREDEFINED.contains(&name) || cluster.network(name).is_some();
-    request.task_template.networks.retain(|network| exists(&network.target));
+    request.task_template.networks.retain(|network| {
+        exists(&network.target) && !outdated_networks.contains(&&*network.target)
+    });
     let mut path = format!("/skep/services/check{query}");
     if cluster.service(&spec.name).is_some_and(|it| needs_replacement(&it.spec, spec)) {
         path += if query.is_empty() { "?replace=1" } else { "&replace=1" };
     }
     if request.task_template.networks.iter().any(|it| !it.ipv4_address.is_empty()) {
-        path += &format!("{}removed={pruned}", if path.contains('?') { '&' } else { '?' });
+        let others = releasing.iter().filter(|it| it.spec.name != spec.name);
+        let ids = others.map(|it| &*it.id).collect::<Vec<_>>().join(",");
+        path += &format!("{}removed={ids}", if path.contains('?') { '&' } else { '?' });
     }
     let mut check: ServiceCheck = client.post_json(&path, &request)?;
     if request.task_template.networks != spec.task_template.networks {

@@ -41,6 +41,7 @@ pub(crate) fn check<'a>(
 pub(crate) fn vips_after_update(service: &Service, new: &ServiceSpec) -> Vec<Address> {
     let fixed = || service.spec.task.fixed_addresses().chain(new.task.fixed_addresses());
     let kept = service.vips.iter().filter(|vip| fixed().all(|it| it.network != vip.network));
+    let kept = kept.filter(|vip| new.task.attached_networks().any(|it| it == vip.network));
     kept.copied().chain(new.task.fixed_addresses()).collect()
 }
 

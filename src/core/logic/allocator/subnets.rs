@@ -119,18 +119,23 @@ pub(crate) fn holder(store: &Store, block: Subnet) -> Option<String> {
     let network = store.networks().find(|network| network.subnet.overlaps(block));
     let of_network =
         |network: &Arc<Network>| format!("{} of network {}", network.subnet, network.name);
-    let of_node = |node: &Arc<Node>| {
-        let mut routes = node.description.routes.iter();
-        let route = routes.find(|it| it.overlaps(block) && !covers_pool(store, **it))?;
-        Some(format!("{route}, which node {} reaches by itself", node.description.hostname))
-    };
     let of_task = |(address, task): (Subnet, &Task)| {
         let (address, id) = (address.base, task.id);
         format!("{address} of task {id}, which still holds it from a removed network")
     };
     let leftover = || leftover_addresses(store).find(|(address, _)| address.overlaps(block));
-    let network = network.map(of_network).or_else(|| store.nodes().find_map(of_node));
+    let network = network.map(of_network).or_else(|| route_holder(store, block));
     network.or_else(|| leftover().map(of_task))
+}
+
+/// Describes a node's own route into this block.
+pub(crate) fn route_holder(store: &Store, block: Subnet) -> Option<String> {
+    let of_node = |node: &Arc<Node>| {
+        let mut routes = node.description.routes.iter();
+        let route = routes.find(|it| it.overlaps(block) && !covers_pool(store, **it))?;
+        Some(format!("{route}, which node {} reaches by itself", node.description.hostname))
+    };
+    store.nodes().find_map(of_node)
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@ engine! {
             /// The deploy removes the orphans.
             prune: bool,
             external_volumes: Vec<String>,
+            /// A subnet that the deploy will need once it has stopped services.
+            subnet: String,
         }
     }
 
@@ -45,6 +47,8 @@ engine! {
             copies: Vec<BindClaim>,
             /// The requests to send before any service is written, in order.
             claims: Vec<BindClaim>,
+            /// What a node has in the subnet of the request.
+            subnet_conflict: String,
         }
     }
 

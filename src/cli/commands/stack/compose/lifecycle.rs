@@ -27,7 +27,7 @@ const CONCURRENT_STOPS_MAX: usize = 8;
 /// The write that ends a service's tasks.
 type Shutdown = fn(&mut Context, &Service) -> Result<(), CliError>;
 
-pub(super) fn stop(
+pub(in crate::cli::commands::stack) fn stop(
     ctx: &mut Context,
     project: &str,
     services: Vec<&Service>,

@@ -172,7 +172,7 @@ pub(super) fn key_of(spec: &ServiceSpec) -> &str {
 }
 
 /// The dependencies that `compose up` has recorded.
-pub(super) fn dependencies(spec: &ServiceSpec) -> Vec<Dependency> {
+pub(in crate::cli::commands::stack) fn dependencies(spec: &ServiceSpec) -> Vec<Dependency> {
     let parse = |text: &str| {
         let mut parts = text.split(':');
         Some(Dependency {

@@ -81,6 +81,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         skipped: others(&stack, named.clone(), !args.no_deps),
         recreated: full_names(&stack, &[]).into_iter().filter(is_recreated).collect(),
         keep_definitions: args.no_recreate,
+        change_addresses: !args.no_recreate,
         no_start: args.no_start,
         files: Some(project_files::collect(&project, &files)),
         ..DeployOptions::default()

@@ -27,6 +27,7 @@ use self::service::{Definition, Planned};
 use super::Catalog;
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
+use crate::logic::allocator::subnets;
 use crate::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::DataLabels;
@@ -81,7 +82,8 @@ impl<'a> Planner<'a> {
             .collect();
         let binds = self.claimed_binds();
         self.services.iter_mut().zip(binds).for_each(|(service, binds)| service.set_binds(binds));
-        let mut plan = DeployPlan::default();
+        let subnet_conflict = self.subnet_conflict().unwrap_or_default();
+        let mut plan = DeployPlan { subnet_conflict, ..DeployPlan::default() };
         for placement in self.place_groups() {
             self.check_detached(&placement);
             self.check_first_use(&placement);
@@ -117,6 +119,19 @@ impl<'a> Planner<'a> {
         let findings = result.errors.into_iter().chain(result.warnings);
         let undo = format!("'skep service rollback {name}' undoes the change");
         findings.map(|finding| format!("service {name}: {finding}. {undo}")).collect()
+    }
+
+    /// A route in the requested subnet, or an address that its node cannot release.
+    fn subnet_conflict(&self) -> Option<String> {
+        let (catalog, subnet) = (self.catalog, self.context.subnet.parse().ok()?);
+        subnets::route_holder(catalog.store, subnet).or_else(|| {
+            let tasks = catalog.store.tasks();
+            let holders =
+                tasks.filter(|it| it.addresses.iter().any(|it| subnet.contains(it.address)));
+            let node = holders.filter_map(|it| it.node).find(|it| catalog.is_down(*it))?;
+            let name = catalog.node_name(node);
+            Some(format!("addresses that node {name} keeps until it is back or removed"))
+        })
     }
 
     /// `None` if the node could not be asked.

@@ -259,6 +259,7 @@ pub(super) fn deploy(file: &str, facts: &str) -> Outcome {
         orphans,
         prune: facts.contains("prune"),
         external_volumes: vec!["ext".into()],
+        ..DeployContext::default()
     };
     let inspect = |name: &str, _| world.inspect(name);
     Catalog::with_view(&world.view, |catalog| {

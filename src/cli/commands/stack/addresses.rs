@@ -1,0 +1,255 @@
+//! Lets `compose up` create a network again, and pass an address from one service to another.
+//!
+//! The services in the way are stopped, detached and attached again. None is removed, so each keeps
+//! its data, its node and its standbys. The rollout then starts them.
+
+use std::time::{Duration, Instant};
+
+use super::cluster::{self, Cluster, stack_of};
+use super::compose::{lifecycle, project};
+use super::deploy::failed_to;
+use super::networks::has_host;
+use super::order::is_idle;
+use super::progress::has_ended;
+use super::remove::Removal;
+use super::services::ServicePlan;
+use crate::cli::client::{Client, retry_on_conflict};
+use crate::cli::commands::service::update;
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack};
+use crate::model::compose_labels::is_one_off;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::task::Task;
+use crate::model::service::LABEL_RESERVED_ADDRESSES;
+
+/// How long the nodes may take to clean up stopped tasks. The deploy then continues, and the manager
+/// refuses a subnet in which a task still has an address.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What a deploy does to free subnets and addresses.
+#[derive(Default)]
+pub(super) struct AddressPlan {
+    /// The networks that are created again.
+    pub networks: Vec<Removal>,
+    pub services: Vec<Reattachment>,
+}
+
+/// A service that has to give up its addresses.
+pub(super) struct Reattachment {
+    pub current: Service,
+    /// The current spec without the affected networks.
+    detached: ServiceSpec,
+    /// The current spec with the new networks and addresses.
+    attached: ServiceSpec,
+}
+
+/// A network or an address that must become free.
+struct Needed<'a> {
+    /// The network's ID, or the address.
+    key: String,
+    description: String,
+    /// The service that takes the address.
+    taker: &'a str,
+    origin: &'a Origin,
+}
+
+pub(super) struct AddressPlanner<'a> {
+    pub stack: &'a Stack,
+    pub cluster: &'a Cluster,
+    /// The new definitions of the networks that are created again.
+    pub recreated: &'a [&'a Network],
+    pub may_recreate: bool,
+}
+
+impl AddressPlanner<'_> {
+    /// Adds to `planned` the services that the command does not select, but has to start again.
+    pub(super) fn plan(
+        &self,
+        planned: &mut Vec<ServicePlan>,
+        retained: &[&Service],
+        diagnostics: &mut Diagnostics,
+    ) -> AddressPlan {
+        let mut plan = AddressPlan::default();
+        if self.stack.defaults != Defaults::Compose {
+            return plan;
+        }
+        let mut needed = Vec::new();
+        for Wanted { spec, origin, .. } in planned.iter().map(|it| &it.desired) {
+            need_addresses(spec, &spec.name, origin, &mut needed);
+        }
+        for Network { origin, request, .. } in self.recreated {
+            let Some(old) = self.cluster.network(&request.name) else { continue };
+            let (name, id) = (old.name.clone(), old.id.clone());
+            let description = format!("network {name} must be created again, but");
+            needed.push(Needed { key: id.clone(), description, taker: "", origin });
+            plan.networks.push(Removal { kind: "network", name, id });
+        }
+        let mut others = retained.to_vec();
+        while let Some(Needed { key, description, taker, origin }) = needed.pop() {
+            for service in others.extract_if(.., |it| it.spec.name != taker && self.holds(it, &key))
+            {
+                let name = &service.spec.name;
+                match self.reattach(service, planned.iter().any(|it| it.name() == name)) {
+                    Ok(change) => {
+                        need_addresses(&change.attached, name, origin, &mut needed);
+                        plan.services.push(change);
+                    }
+                    Err(remedy) => origin.error(
+                        diagnostics,
+                        format!("{description} is in use by service {name}{remedy}"),
+                    ),
+                }
+            }
+        }
+        plan.add_unselected(planned, &self.cluster.tasks);
+        plan
+    }
+
+    /// Whether the service is on the network with the ID `key`, or has that address.
+    fn holds(&self, service: &Service, key: &str) -> bool {
+        let tasks =
+            self.cluster.tasks.iter().filter(|it| it.service_id == service.id && !has_ended(it));
+        let mut attachments = tasks.flat_map(|it| &it.networks_attachments);
+        let is_key = |address: &String| address.split('/').next() == Some(key);
+        service.spec.task_template.networks.iter().any(|it| it.target == key)
+            || service.endpoint.virtual_ips.iter().any(|it| is_key(&it.addr))
+            || attachments.any(|it| it.network.id == key || it.addresses.iter().any(is_key))
+    }
+
+    /// The error continues a sentence that ends with the service's name.
+    fn reattach(&self, service: &Service, is_selected: bool) -> Result<Reattachment, &'static str> {
+        let spec = &service.spec;
+        if stack_of(&spec.labels) != Some(&self.stack.name) {
+            return Err(", which is outside the project: remove or detach that service first");
+        } else if !self.may_recreate {
+            return Err(": run 'skep compose up -d' without --no-recreate");
+        } else if is_one_off(&spec.labels) && !is_idle(service, &self.cluster.tasks) {
+            return Err(", a one-off task that still runs: wait for its exit, or stop it");
+        } else if service.is_held() && !is_selected {
+            return Err(", which is held since the cluster was recovered: select it too");
+        }
+        let file = || self.stack.services.iter().map(|it| &it.spec);
+        let in_file = file().find(|it| it.name == spec.name);
+        let fixed = file()
+            .flat_map(|it| &it.task_template.networks)
+            .filter(|it| !it.ipv4_address.is_empty());
+        let mut attached = ServiceSpec { stopped: true, ..spec.clone() };
+        if let Some(list) = file().find_map(|it| it.labels.get(LABEL_RESERVED_ADDRESSES)) {
+            attached.labels.insert(LABEL_RESERVED_ADDRESSES.to_owned(), list.clone());
+        }
+        let mut detached = attached.clone();
+        for attachment in &mut attached.task_template.networks {
+            let network = self.cluster.networks.iter().find(|it| it.id == attachment.target);
+            let Some(name) = network.map(|it| &it.name) else { continue };
+            let new = self.recreated.iter().find(|it| it.request.name == *name);
+            if new.is_none() && fixed.clone().all(|it| it.target != *name) {
+                continue;
+            }
+            detached.task_template.networks.retain(|it| it.target != attachment.target);
+            attachment.target.clone_from(name);
+            let address = &mut attachment.ipv4_address;
+            if address.is_empty() {
+                continue;
+            }
+            if let Some(in_file) = in_file {
+                let wanted = in_file.task_template.networks.iter().find(|it| it.target == *name);
+                *address = wanted.map(|it| it.ipv4_address.clone()).unwrap_or_default();
+            } else if fixed.clone().any(|it| it.ipv4_address == *address)
+                || new.is_some_and(|it| !has_host(&it.request, address))
+            {
+                return Err(", which needs another ipv4_address: activate its profile, or pass \
+                            --remove-orphans if it is not in the file");
+            }
+        }
+        Ok(Reattachment { current: service.clone(), detached, attached })
+    }
+}
+
+fn need_addresses<'a>(
+    spec: &ServiceSpec,
+    taker: &'a str,
+    origin: &'a Origin,
+    needed: &mut Vec<Needed<'a>>,
+) {
+    for network in spec.task_template.networks.iter().filter(|it| !it.ipv4_address.is_empty()) {
+        let key = network.ipv4_address.clone();
+        needed.push(Needed { description: format!("the address {key}"), key, taker, origin });
+    }
+}
+
+impl AddressPlan {
+    /// Plans the start of the services that run now, and that the deploy would leave stopped.
+    fn add_unselected(&self, planned: &mut Vec<ServicePlan>, tasks: &[Task]) {
+        let selected = planned.len();
+        for Reattachment { current, attached, .. } in &self.services {
+            if !is_idle(current, tasks) && planned.iter().all(|it| it.name() != attached.name) {
+                let mut plan = ServicePlan { current: Some(current.clone()), ..<_>::default() };
+                plan.desired.spec = ServiceSpec { stopped: false, ..attached.clone() };
+                planned.push(plan);
+            }
+        }
+        for at in selected..planned.len() {
+            let starts =
+                |name: &str| planned.iter().any(|it| it.name() == name && !it.desired.spec.stopped);
+            let mut dependencies = project::dependencies(&planned[at].desired.spec);
+            dependencies.retain(|it| starts(&it.service));
+            planned[at].desired.depends_on = dependencies;
+        }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.networks.is_empty() && self.services.is_empty()
+    }
+
+    /// Stops and detaches the services, and removes the networks.
+    pub(super) fn detach(&self, ctx: &mut Context, stack: &str) -> Result<(), CliError> {
+        if !self.services.is_empty() {
+            lifecycle::stop(
+                ctx,
+                stack,
+                self.services.iter().map(|it| &it.current).collect(),
+                None,
+            )?;
+        }
+        // A stopped task keeps its addresses until its node has cleaned it up.
+        let start = Instant::now();
+        while start.elapsed() < RELEASE_TIMEOUT {
+            let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", stack)?;
+            let mut held =
+                tasks.iter().filter(|it| has_ended(it)).flat_map(|it| &it.networks_attachments);
+            if !held.any(|held| self.networks.iter().any(|it| it.id == held.network.id)) {
+                break;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.services.iter().try_for_each(|it| write(&ctx.client, &it.current.id, &it.detached))?;
+        self.networks.iter().try_for_each(|it| it.apply(ctx))
+    }
+
+    /// Attaches the stopped services, and tells the rollout their new state.
+    pub(super) fn attach(
+        &self,
+        client: &Client,
+        planned: &mut [ServicePlan],
+    ) -> Result<(), CliError> {
+        for Reattachment { current: Service { id, .. }, attached, .. } in &self.services {
+            write(client, id, attached)?;
+            if let Some(plan) = planned.iter_mut().find(|it| it.name() == attached.name) {
+                plan.current = Some(client.get(&format!("/services/{id}"))?);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write(client: &Client, id: &str, spec: &ServiceSpec) -> Result<(), CliError> {
+    let written = retry_on_conflict(|| match client.get::<Service>(&format!("/services/{id}")) {
+        // A one-off task may remove itself.
+        Err(error) if error.is_not_found() => Ok(()),
+        newest => update::send(client, id, newest?.version.index, spec, "").map(drop),
+    });
+    written.map_err(failed_to("update", "service", &spec.name))
+}
