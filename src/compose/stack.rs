@@ -14,6 +14,9 @@ pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 /// Docker's label for a service's image as the file names it.
 pub(crate) const LABEL_IMAGE: &str = "com.docker.stack.image";
 
+/// Starts a network mode that names a container outside the file. A deploy resolves it to a service.
+pub(crate) const CONTAINER_PREFIX: &str = "container:";
+
 /// Whose behaviour applies where a file is silent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Defaults {

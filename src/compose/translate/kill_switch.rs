@@ -1,11 +1,18 @@
 //! Decides whether the owner of a shared network has a kill switch, and what that allows.
+//!
+//! A service without members keeps its choices in service labels, which restart no task, until a
+//! container of another project joins it.
 
 use super::field::Field;
 use crate::compose::node::Value;
 use crate::model::engine::container_spec::ContainerSpec;
+use crate::model::engine::service::ServiceSpec;
 use crate::model::image::reference::Reference;
 use crate::model::network::Subnet;
 use crate::model::service::sharing::{LABEL_ALLOWED_SUBNETS, SHAREABLE, can_change_routes};
+
+/// `true` or `false`. `run --label` sets it on the container.
+const LABEL_KILL_SWITCH: &str = "skep.kill-switch";
 
 /// Images that often have `NET_ADMIN`, but are no VPN client. One that can be either is not listed.
 const SERVERS: [&str; 10] = [
@@ -21,20 +28,48 @@ const SERVERS: [&str; 10] = [
     "/wg-easy/wg-easy",
 ];
 
-pub(super) fn set(field: &Field<'_>, spec: &mut ContainerSpec) {
+pub(super) fn set(field: &Field<'_>, spec: &mut ServiceSpec) {
+    let mode = &spec.task_template.container_spec.get_or_insert_default().network_mode;
+    let is_owner = mode == SHAREABLE;
+    let may_own = is_owner || (mode.is_empty() && spec.mode.replicated.is_some());
     let extension = field.get("x-skep");
-    let chosen = extension.as_ref().and_then(|it| it.boolean("kill_switch"));
-    if spec.network_mode == SHAREABLE {
-        spec.kill_switch = chosen.unwrap_or_else(|| may_be_vpn(spec));
-    } else if chosen.is_some() {
-        field.warning(
+    match extension.as_ref().and_then(|it| it.boolean("kill_switch")) {
+        Some(chosen) if may_own => {
+            drop(spec.labels.insert(LABEL_KILL_SWITCH.to_owned(), chosen.to_string()))
+        }
+        Some(_) => field.warning(
             "kill_switch has no effect: set it on the service that others name in network_mode",
-        );
+        ),
+        None => {}
     }
-    let Some(allowed) = extension.and_then(|it| it.get("allowed_subnets")) else { return };
-    if !spec.kill_switch {
-        return allowed.ignore("the service has no kill switch");
+    match extension.and_then(|it| it.get("allowed_subnets")) {
+        Some(allowed) if may_own && is_on(spec) => allow(&allowed, spec),
+        Some(allowed) => allowed.ignore("the service has no kill switch"),
+        None => {}
     }
+    if is_owner {
+        share_network(spec);
+    }
+}
+
+/// Makes the network shareable, with the kill switch that the service's file asks for.
+pub(crate) fn share_network(spec: &mut ServiceSpec) {
+    let kill_switch = is_on(spec);
+    let container = spec.task_template.container_spec.get_or_insert_default();
+    (container.network_mode, container.kill_switch) = (SHAREABLE.to_owned(), kill_switch);
+    spec.labels.remove(LABEL_KILL_SWITCH);
+    let allowed = spec.labels.remove(LABEL_ALLOWED_SUBNETS);
+    container.labels.extend(allowed.map(|it| (LABEL_ALLOWED_SUBNETS.to_owned(), it)));
+}
+
+fn is_on(spec: &ServiceSpec) -> bool {
+    spec.task_template.container_spec.iter().any(|container| {
+        let chosen = spec.labels.get(LABEL_KILL_SWITCH).or(container.labels.get(LABEL_KILL_SWITCH));
+        chosen.map_or_else(|| may_be_vpn(container), |it| it != "false")
+    })
+}
+
+fn allow(allowed: &Field<'_>, spec: &mut ServiceSpec) {
     if !matches!(allowed.node.value, Value::List(_)) {
         return allowed.refuse("write a list, such as [192.168.1.0/24]");
     }

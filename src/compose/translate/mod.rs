@@ -28,6 +28,7 @@ use std::path::{Component, Path, PathBuf};
 pub(crate) use self::build::default_image;
 pub(crate) use self::container::{capability, escape as escape_templates};
 use self::field::{Field, Reader};
+pub(crate) use self::kill_switch::share_network;
 use super::diagnostic::Diagnostics;
 use super::node::Node;
 use super::project::{Files, Project};

@@ -92,10 +92,6 @@ fn network_mode(mode: &str) -> Result<String, String> {
     match mode {
         _ if NETWORK_MODES.contains(&mode) => Ok(mode.to_owned()),
         "default" => Ok("bridge".to_owned()),
-        _ if mode.starts_with("container:") => Err(format!(
-            "{mode:?} names no service of this file: move both services into one project, and write \
-             service:NAME"
-        )),
         _ => Err(format!("use host, bridge or none, or list {mode:?} under `networks`")),
     }
 }

@@ -1,14 +1,14 @@
 //! `service:NAME` in `network_mode`, `pid` and `ipc`.
 //!
-//! `container:NAME` works for a `container_name` in the same file. Other services reach the group
-//! by the name of any of its services, so adding or removing a member restarts the owner. As in
-//! Compose, `up` and `restart` restart the members with their owner, unless they list it under
-//! `depends_on` without `restart: true`.
+//! `container:NAME` means a `container_name` in the same file. In `network_mode`, any other name is
+//! left to the deploy. Other services reach the group by the name of any of its services, so adding
+//! or removing a member restarts the owner. As in Compose, `up` and `restart` restart the members
+//! with their owner, unless they list it under `depends_on` without `restart: true`.
 
 use super::Scope;
 use super::field::Field;
 use crate::compose::node::Node;
-use crate::compose::stack::Service;
+use crate::compose::stack::{CONTAINER_PREFIX, Service};
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
 
@@ -23,16 +23,22 @@ const MODES: [Mode; 3] = [
 /// The service whose namespace the key names. As in Docker, `container:` takes its `container_name`.
 fn target<'a>(scope: &Scope<'a>, service: &'a Node, key: &str) -> Option<&'a str> {
     let mode = service.str_at(key)?;
-    let Some(name) = mode.strip_prefix("container:") else {
+    let Some(name) = mode.strip_prefix(CONTAINER_PREFIX) else {
         return mode.strip_prefix(SERVICE_PREFIX);
     };
     let mut services = scope.root.node.entries_at("services");
     services.find(|it| it.1.str_at("container_name") == Some(name)).map(|it| it.0)
 }
 
+/// The `network_mode`, if it names a container.
+fn container_network<'a>(service: &'a Node, key: &str) -> Option<&'a str> {
+    service.str_at(key).filter(|it| key == "network_mode" && it.starts_with(CONTAINER_PREFIX))
+}
+
 /// Whether the key names another service. Marks it as read.
 pub(super) fn joins<'a>(scope: &Scope<'a>, service: &Field<'a>, key: &str) -> bool {
-    service.get(key).is_some() && target(scope, service.node, key).is_some()
+    service.get(key).is_some()
+        && target(scope, service.node, key).or(container_network(service.node, key)).is_some()
 }
 
 /// The services whose namespaces this one joins.
@@ -45,6 +51,10 @@ pub(super) fn link(scope: &Scope<'_>, services: &mut [Service]) {
     let (fields, all) = (scope.services(), scope.all_services());
     let position = |name: &str| fields.iter().position(|it| it.0 == name);
     for (key, mode) in MODES {
+        for ((_, field), service) in fields.iter().zip(&mut *services) {
+            container_network(field.node, key)
+                .inspect(|it| (**it).clone_into(mode(container(service))));
+        }
         let next = |name: &&str| target(scope, all.get(name)?, key);
         for (name, node) in all.iter().filter(|it| next(it.0).is_some()) {
             let member = position(name);
@@ -62,6 +72,10 @@ pub(super) fn link(scope: &Scope<'_>, services: &mut [Service]) {
                     "{} has {key}: {value}, so use that value here too",
                     fields[owner].0
                 ));
+                continue;
+            }
+            if let Some(outside) = container_network(fields[owner].1.node, key) {
+                member.inspect(|it| outside.clone_into(mode(container(&mut services[*it]))));
                 continue;
             }
             if let Some(member) = member {
@@ -91,7 +105,7 @@ pub(super) fn link(scope: &Scope<'_>, services: &mut [Service]) {
         }
     }
     for ((_, field), service) in fields.iter().zip(services) {
-        super::kill_switch::set(field, container(service));
+        super::kill_switch::set(field, &mut service.spec);
     }
 }
 

@@ -344,10 +344,6 @@ fn unsupported_keys_get_an_error_with_a_remedy() {
                 "3: services.app.build.platforms",
             ),
             (
-                "network_mode: 'container:vpn'",
-                "2: services.web.network_mode: \"container:vpn\" names no service",
-            ),
-            (
                 "networks: [a] | networks: {a: {driver: macvlan, driver_opts: {parent: eth0}}}",
                 "3: networks.a.driver: the",
             ),

@@ -21,6 +21,7 @@ mod backup;
 mod cluster_view;
 mod compose;
 mod container_names;
+mod container_networks;
 mod containers;
 mod damaged_files;
 mod data_kinds;

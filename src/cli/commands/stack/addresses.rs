@@ -110,8 +110,10 @@ impl AddressPlanner<'_> {
 
     /// Whether the service is on the network with the ID `key`, or has that address.
     fn holds(&self, service: &Service, key: &str) -> bool {
+        let tasks = self.cluster.tasks.iter().filter(|it| it.service_id == service.id);
+        // A replaced task on a lost node never reports its end.
         let tasks =
-            self.cluster.tasks.iter().filter(|it| it.service_id == service.id && !has_ended(it));
+            tasks.filter(|it| !has_ended(it) && matches!(&*it.desired_state, "ready" | "running"));
         let mut attachments = tasks.flat_map(|it| &it.networks_attachments);
         let is_key = |address: &String| address.split('/').next() == Some(key);
         service.spec.task_template.networks.iter().any(|it| it.target == key)

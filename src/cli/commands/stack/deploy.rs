@@ -57,7 +57,7 @@ pub(super) fn deploy_observed(
     observer: Observer<'_>,
 ) -> Result<(), CliError> {
     super::build::run(ctx, &mut stack, options)?;
-    let mut plan = Plan::new(ctx, &stack, options)?;
+    let mut plan = Plan::new(ctx, &mut stack, options)?;
     plan.notes.iter().try_for_each(|note| ctx.print_line(note))?;
     if options.dry_run {
         return plan.describe().iter().try_for_each(|line| ctx.print_line(line));
@@ -65,6 +65,7 @@ pub(super) fn deploy_observed(
     if let Some(files) = &options.files {
         super::project_files::store(&plan.stack, files, ctx)?;
     }
+    plan.owners.drain(..).try_for_each(|owner| super::owners::update(owner, ctx))?;
     if plan.addresses.is_empty() {
         create_networks(ctx, &plan)?;
     }

@@ -15,6 +15,7 @@ mod logs;
 mod networks;
 mod options;
 mod order;
+mod owners;
 mod payloads;
 mod plan;
 pub(super) mod progress;

@@ -7,8 +7,8 @@ use super::options::DeployOptions;
 use super::payloads::PayloadPlan;
 use super::progress::{Snapshot, has_ended};
 use super::remove::Removal;
-use super::services::{Planner, ServicePlan, image_of, needs_replacement};
-use super::{data_plan, load, networks, order, resources, restarts, socket};
+use super::services::{Planner, ServicePlan, image_of, needs_replacement, network_mode};
+use super::{data_plan, load, networks, order, owners, resources, restarts, socket};
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::context::Context;
@@ -29,6 +29,8 @@ pub(super) struct Plan {
     pub defaults: Defaults,
     /// Informational messages about the changes.
     pub notes: Vec<String>,
+    /// The services of other projects that have to share their networks.
+    pub owners: Vec<ServicePlan>,
     /// The services that `--prune` removes, and those that are created again.
     pub prune: Vec<Removal>,
     pub addresses: AddressPlan,
@@ -46,28 +48,25 @@ impl Plan {
     /// Prints warnings, and fails with all errors that the cluster would report.
     pub(super) fn new(
         ctx: &mut Context,
-        stack: &Stack,
+        stack: &mut Stack,
         options: &DeployOptions,
     ) -> Result<Self, CliError> {
         let cluster = Cluster::fetch(&ctx.client, &stack.name)?;
         let mut diagnostics = Diagnostics::default();
+        let owners = owners::resolve(&ctx.client, stack, &cluster, options, &mut diagnostics);
         let networks = networks::plan(&ctx.client, stack, &cluster, options, &mut diagnostics)?;
         check_resources(ctx, stack, &cluster, &mut diagnostics)?;
         let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
         let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
         let is_compose = stack.defaults == Defaults::Compose;
         let (orphans, mut prune) = find_orphans(stack, &cluster, options.prune);
-        let can_release = |service: &&Service| {
-            (is_compose && stack_of(&service.spec.labels) == Some(&stack.name))
-                || prune.iter().any(|it| it.id == service.id)
-        };
         let mut planner = Planner {
             cluster: &cluster,
             secrets: &secrets,
             configs: &configs,
             images: Images::new(stack.defaults, options),
             with_registry_auth: options.with_registry_auth,
-            releasing: cluster.services.iter().filter(can_release).collect(),
+            releasing: releasing(stack, &cluster, &prune),
             outdated_networks: &networks.outdated,
         };
         let plans = stack.services.iter().map(|it| planner.plan(ctx, it.clone(), &mut diagnostics));
@@ -108,6 +107,7 @@ impl Plan {
             stack: stack.name.clone(),
             defaults: stack.defaults,
             notes,
+            owners,
             prune,
             addresses,
             networks: networks.create,
@@ -131,7 +131,10 @@ impl Plan {
     /// The output of `--dry-run`.
     pub(super) fn describe(&self) -> Vec<String> {
         let remove = |it: &Removal| format!("Would remove {} {}", it.kind, it.name);
-        let mut lines: Vec<String> = self.prune.iter().map(remove).collect();
+        let share =
+            |it: &ServicePlan| format!("Would update service {} to share its network", it.name());
+        let mut lines: Vec<String> = self.owners.iter().map(share).collect();
+        lines.extend(self.prune.iter().map(remove));
         for service in &self.addresses.services {
             lines.push(format!(
                 "Would stop service {} to change its address",
@@ -162,6 +165,15 @@ impl Plan {
         lines.extend(self.obsolete.iter().map(remove));
         lines
     }
+}
+
+/// The services whose addresses the deploy can free.
+fn releasing<'a>(stack: &Stack, cluster: &'a Cluster, prune: &[Removal]) -> Vec<&'a Service> {
+    let can_release = |service: &&Service| match stack.defaults {
+        Defaults::Compose => stack_of(&service.spec.labels) == Some(&stack.name),
+        Defaults::Swarm => prune.iter().any(|it| it.id == service.id),
+    };
+    cluster.services.iter().filter(can_release).collect()
 }
 
 /// Places the services with their data and the API socket. Also returns the notes about that.
@@ -280,11 +292,11 @@ fn service_notes(service: &ServicePlan) -> impl Iterator<Item = String> {
     digest_note(service).into_iter().chain(kill_switch_note(service))
 }
 
-fn kill_switch_note(service: &ServicePlan) -> Option<String> {
+pub(super) fn kill_switch_note(service: &ServicePlan) -> Option<String> {
     let is_set =
         |spec: &ServiceSpec| spec.task_template.container_spec.iter().any(|it| it.kill_switch);
     let (spec, name) = (&service.desired.spec, service.name());
-    let is_shared = spec.task_template.container_spec.iter().any(|it| !it.network_mode.is_empty());
+    let is_shared = !network_mode(spec).is_empty();
     let (start, route) = match (service.current.iter().any(|it| is_set(&it.spec)), is_set(spec)) {
         (false, true) => ("The", "only through its tunnel"),
         (true, false) if is_shared => ("WARNING: from now on, the", "without its tunnel too"),
@@ -297,12 +309,7 @@ fn kill_switch_note(service: &ServicePlan) -> Option<String> {
 }
 
 fn keeping_note(orphan: &Service) -> String {
-    let is_member = orphan
-        .spec
-        .task_template
-        .container_spec
-        .iter()
-        .any(|it| it.network_mode.starts_with(SERVICE_PREFIX));
+    let is_member = network_mode(&orphan.spec).starts_with(SERVICE_PREFIX);
     let risk = if is_member { " and may lose its shared network" } else { "" };
     format!(
         "Keeping service {}, which is not in the file{risk}: --prune removes it",

@@ -111,6 +111,10 @@ pub(super) fn mounts(spec: &ServiceSpec) -> &[Mount] {
     spec.task_template.container_spec.as_ref().map_or(&[], |container| &container.mounts)
 }
 
+pub(super) fn network_mode(spec: &ServiceSpec) -> &str {
+    spec.task_template.container_spec.as_ref().map_or("", |container| &container.network_mode)
+}
+
 pub(super) fn image_of(spec: &ServiceSpec) -> &str {
     spec.task_template.container_spec.as_ref().map_or("", |container| &container.image)
 }

@@ -44,7 +44,7 @@ fn of_owner(view: &View, service: &Service) -> Option<String> {
         owner.is_none_or(|it| !sharing.is_offered_by(name, it.spec.task.sharing()))
     })?;
     Some(format!(
-        "service {missing} is gone or no longer shares its namespaces: deploy both together, or remove this one"
+        "service {missing} is gone or no longer shares its namespaces: deploy it again, or remove this one"
     ))
 }
 

@@ -9,6 +9,7 @@ use crate::base::id::NodeId;
 use crate::logic::data::Group;
 use crate::logic::data::locate::{followed_claim, own_claim};
 use crate::model::local_data::{DataLabels, LABEL_PREFERRED_NODE};
+use crate::model::name::Name;
 use crate::model::task::Task;
 use crate::model::volume::{argument, describe, is_bind};
 use crate::model::volume_copy::{BIND_LEVEL, LEVEL};
@@ -124,6 +125,25 @@ impl Planner<'_> {
                 break;
             }
         }
+        if let Some((owner, node)) = self.outside_owner(members) {
+            let subject = format!(
+                "service {owner}, whose network it joins, is on {}",
+                self.catalog.node_name(node)
+            );
+            match located.iter().find(|it| !it.nodes.contains(&node)) {
+                _ if !placement.admits(node) => {
+                    members[0].refuse(&format!("{subject}: change the constraints of one of them"))
+                }
+                Some(Found { service, name, nodes, .. }) => service.refuse(&format!(
+                    "{subject}, but {} is on {}: constrain {owner} to that node, or {}",
+                    describe(name),
+                    self.catalog.node_name(nodes[0]),
+                    self.catalog.relocation(name, nodes[0], Some(node))
+                )),
+                None if placement.found.is_empty() => {}
+                None => common = vec![node],
+            }
+        }
         // The scheduler chooses among the copies of volumes, but does not see the content of binds.
         common.truncate(if placement.found.iter().any(|it| is_bind(&it.name)) {
             1
@@ -132,6 +152,17 @@ impl Planner<'_> {
         });
         placement.nodes = common;
         placement
+    }
+
+    /// The service outside the deploy whose network a member joins, and the node that runs it.
+    fn outside_owner<'a>(&self, members: &[&'a Planned<'a>]) -> Option<(&'a str, NodeId)> {
+        let joined = members.iter().filter_map(|it| it.new.task.spec.sharing().network.joined());
+        let name = joined
+            .map(Name::as_str)
+            .find(|name| self.services.iter().all(|it| it.new.name() != *name))?;
+        let tasks = self.catalog.store.tasks_of_service(self.catalog.service(name)?.id);
+        let mut nodes = tasks.filter(|it| it.is_active()).filter_map(|it| it.node);
+        Some((name, nodes.find(|it| !self.catalog.is_gone(*it))?))
     }
 
     /// The refusal for data on two nodes. It names the data that is easier to move.
