@@ -27,7 +27,7 @@ use crate::model::service::LABEL_RESERVED_ADDRESSES;
 /// How long the nodes may take to clean up stopped tasks. The deploy then continues, and the manager
 /// refuses a subnet in which a task still has an address.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a deploy does to free subnets and addresses.
 #[derive(Default)]
@@ -216,6 +216,8 @@ impl AddressPlan {
                 None,
             )?;
         }
+        let detach = |it: &Reattachment| write(&ctx.client, &it.current.id, &it.detached);
+        self.services.iter().try_for_each(detach)?;
         // A stopped task keeps its addresses until its node has cleaned it up.
         let start = Instant::now();
         while start.elapsed() < RELEASE_TIMEOUT {
@@ -226,8 +228,9 @@ impl AddressPlan {
                 break;
             }
             std::thread::sleep(POLL_INTERVAL);
+            // The leader logs a released address with its next write, or else after 30 seconds.
+            self.services.iter().take(1).try_for_each(detach)?;
         }
-        self.services.iter().try_for_each(|it| write(&ctx.client, &it.current.id, &it.detached))?;
         self.networks.iter().try_for_each(|it| it.apply(ctx))
     }
 
