@@ -8,7 +8,8 @@
 //!
 //! The rule spares established flows, because WireGuard's encrypted packets keep the socket of the
 //! member that sent their content. A flow that loses its tunnel still has the tunnel's source
-//! address, which the node drops.
+//! address, which the node drops. Pings are not spared, because a member's ping may have the same ID
+//! as one of the owner.
 
 use super::nft::Nft;
 use super::{Net, NetError, Result, TaskNet, interfaces, sysctl};
@@ -80,7 +81,8 @@ impl Net {
 	chain output {{
 		type filter hook output priority 200; policy accept;
 		rt ip nexthop {local} meta mark {RESOLVER_MARK} counter reject
-		ct state established,related accept
+		meta l4proto != icmp ct state established,related accept
+		icmp type != echo-request ct state established,related accept
 		ip daddr {local} accept
 {allowed}		jump routed
 		rt ip nexthop {local} socket cgroupv2 level {level} != "{path}" counter name blocked reject

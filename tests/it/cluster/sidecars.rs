@@ -336,7 +336,10 @@ networks: {{a: {{ipam: {{config: [{{subnet: 172.28.0.0/24}}]}}}}, b: }}",
 
     ip("route add 10.9.0.96/29 via 172.28.0.1 table 199");
     wait_output(node, "app_app", "ping -c1 10.9.0.99", "1 packets received");
-    wait_output(node, "app_vpn", "ping -c1 198.51.100.1", "1 packets received");
+    // A ping's ID is its PID, so one of these flows matches the member's next ping.
+    let pings = "for _ in $(seq 100); do ping -qc1 198.51.100.1; done";
+    wait_output(node, "app_vpn", pings, "1 packets received");
+    wait_output(node, "app_app", "for _ in $(seq 50); do /bin/true; done", "");
     assert_blocked("ping -c1 -W1 198.51.100.1");
     assert_blocked("ping -c1 -W1 -I eth1 10.9.0.1");
     assert_blocked("nslookup -timeout=1 -type=a example.test 10.9.0.99");

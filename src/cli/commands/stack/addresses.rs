@@ -234,7 +234,7 @@ impl AddressPlan {
         self.networks.iter().try_for_each(|it| it.apply(ctx))
     }
 
-    /// Attaches the stopped services, and tells the rollout their new state.
+    /// Attaches the stopped services, and records their new state for the rollout.
     pub(super) fn attach(
         &self,
         client: &Client,
