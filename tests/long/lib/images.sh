@@ -23,3 +23,12 @@ install_programs() {
   done
   for file in sh cat httpd sleep timeout wget; do ln -s busybox "$root/bin/$file"; done
 }
+
+# Copies iptables with the extensions that it loads at run time.   usage: install_iptables ROOT
+install_iptables() {
+  local program=/usr/sbin/xtables-nft-multi file
+  for file in /usr/lib/*/xtables/*.so $(ldd $program | grep -o '[[:space:]]/[^ ]*'); do
+    install -D "$file" "$1$file"
+  done
+  install -D $program "$1/bin/iptables"
+}
