@@ -11,8 +11,8 @@ cd "$top"
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:30 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:40 mesh:5 postgres:25
-  standby:25 hint:10 boards:40 stack:3 compose:15 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 upgrade:25
-  systemd:1 bench:230 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:20 vm:60)
+  standby:25 hint:10 boards:40 stack:3 compose:15 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 vpn:3
+  upgrade:25 systemd:1 bench:230 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:20 vm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card pull stack_config)
 stage_results=target/long/stages.txt
@@ -119,6 +119,9 @@ stage_guides() { tests/long/guides/run.sh; }
 
 # Two nodes beside the real firewalld, ufw and dhcpcd.
 stage_hosts() { tests/long/hosts/run.sh; }
+
+# dnsmasq, an OpenVPN server, and an OpenVPN client with gluetun's firewall, as Compose services on three nodes.
+stage_vpn() { tests/long/vpn/run.sh; }
 
 # The dashboard in headless Chromium: on a mock of 50 nodes and 500 tasks, and on three real nodes.
 stage_dashboard() { tests/long/dashboard/run.sh; }
