@@ -11,7 +11,11 @@ masked() { "$@" | sed "$mask"; }
 
 # Omits the route to skep's resolver, and the origin of each route.
 routes() {
-  within ip route | sed -E '/^169\.254\.[0-9]+\.1 dev /d; s/ proto [^ ]+//; s/ +/ /g; s/ $//' | sort
+  local obsolete=
+  # Docker 20.10 has a default route on an internal network, but Docker 28 does not.
+  [ "$side" = skep ] || obsolete='/^default via 10\.73\.0\.1 /d'
+  within ip route | sed "$obsolete" |
+    sed -E '/^169\.254\.[0-9]+\.1 dev /d; s/ proto [^ ]+//; s/ +/ /g; s/ $//' | sort
 }
 
 # usage: seen_by_peers NETWORK [CURL_OPTION…]
