@@ -57,6 +57,7 @@ check_container() {
 
 check_service() { check_container "$1" "interfaces-$1-1" "${@:2}"; }
 or_blocked() { "$@" || echo blocked; }
+client_at() { get "$1/cgi-bin/client" | sed 's/^169\.254\..*/link-local/'; }
 
 # usage: check_port PORT NETWORK
 check_port() {
@@ -65,7 +66,7 @@ check_port() {
   check "$name.published_client" '10.9.1.100;10.9.1.100;10.9.1.100' from_each_host "$1/cgi-bin/client"
   check "$name.own_port" "$own;$own" masked get "10.9.1."{"${hosts[0]}","${hosts[1]}"}":$1/cgi-bin/server"
   check "$name.own_port_at_gateway" "$own" masked get "$gateway:$1/cgi-bin/server"
-  check "$name.own_port_client" "$gateway" masked get "$gateway:$1/cgi-bin/client"
+  check "$name.own_port_client" "$gateway" client_at "$gateway:$1"
 }
 
 echo node >index.html
