@@ -444,6 +444,40 @@ YAML
   on 1 exec app_db.1 /bin/busybox test -e /files/kept || die "the bind has lost its file"
 }
 
+assert_tasks_reach_each_other() {
+  local from to
+  for from in old1 old2 new1; do
+    for to in old1 old2 new1; do
+      wait_for "$from to reach $to" on 1 exec "$from.1" /bin/busybox timeout 3 /bin/busybox wget -qO- "$to/passwd"
+    done
+  done
+}
+
+# Tasks with the interfaces of both releases reach each other, also after a rollback.
+mixed_interfaces() {
+  local before routes=(on 1 exec old1.1 /bin/busybox ip route)
+  local server=(--network back --stop-signal KILL nginx:local /bin/busybox httpd -f -h /etc)
+  say "== traffic between old and new tasks"
+  start_nodes 2 "$OLD"
+  swarm_init worker
+  load_nginx_image >/dev/null
+  on 1 network create back >/dev/null
+  create 1 --name old1 --constraint node.hostname==pi1 "${server[@]}" >/dev/null
+  create 1 --name old2 --constraint node.hostname==pi2 "${server[@]}" >/dev/null
+  wait_for old1 is_running old1 1
+  before=$("${routes[@]}")
+  replace_binary 1 "$NEW" >/dev/null
+  swarm_ready 2
+  create 1 --name new1 --constraint node.hostname==pi1 -p 8080:80 "${server[@]}" >/dev/null
+  assert_tasks_reach_each_other
+  [ "$("${routes[@]}")" = "$before" ] || die "the upgrade has changed the routes of a running task"
+  replace_binary 1 "$OLD" >/dev/null
+  swarm_ready 2
+  assert_tasks_reach_each_other
+  ip -n "${swarm_ns}b" addr add 10.9.1.100/24 dev br0
+  wait_for "the port of the new task" request 10.9.1.2:8080/passwd
+}
+
 for release in "$@"; do
   OLD=$(realpath -e "${release#*=}")
   # Release 0.1.0 lacks this option.
@@ -451,6 +485,7 @@ for release in "$@"; do
   say "== from ${release%%=*} at feature level $old_level to level $new_level"
   # Release 0.1.0 has no stacks.
   if [ "$old_level" -ge 6 ]; then (mixed_deploys); fi
+  (mixed_interfaces)
   (mixed_joins)
   (rolling_upgrade false manager worker)
   (rolling_upgrade true manager manager worker)
