@@ -19,6 +19,7 @@ use crate::model::engine::diagnosis::{KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{Task, TaskSpec};
+use crate::model::service::sharing::SERVICE_PREFIX;
 
 /// How long a command that does not wait for its tasks waits for warnings.
 const DETACHED_TIMEOUT_SECS: u64 = 1;
@@ -107,13 +108,19 @@ pub(super) fn report(
     lines.iter().try_for_each(|line| ctx.print_error(line))
 }
 
-/// Prints why the kill switch of a task blocks its members, if it has never had a tunnel.
-pub(super) fn report_kill_switch(
+/// Prints the warnings of a member, or those about the kill switch of an owner.
+pub(super) fn report_shared_network(
     ctx: &mut Context,
     service: &Service,
     task: &Task,
 ) -> Result<(), CliError> {
-    if !task.spec.container_spec.as_ref().is_some_and(|it| it.kill_switch) {
+    let Some(container) = &task.spec.container_spec else { return Ok(()) };
+    if container.network_mode.starts_with(SERVICE_PREFIX) {
+        for text in &service.warnings {
+            ctx.print_error(&format!("WARNING: {}: {}", service.spec.name, sanitize(text)))?;
+        }
+    }
+    if !container.kill_switch {
         return Ok(());
     }
     let response = fetch(&ctx.client.on_node(&task.node_id), TIMEOUT_SECS).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use super::prune::{self, PruneFilter};
 use crate::api::convert::as_written;
-use crate::api::convert::network::{DRIVER, detailed, is_host, network};
+use crate::api::convert::network::{DRIVER, detailed, network};
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::request::ApiRequest;
@@ -49,11 +49,14 @@ pub(super) fn inspect(
     name_or_id: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    match name_or_id {
-        name_or_id if is_host(name_or_id) => return Ok(Reply::json(&host())),
-        "bridge" => return Ok(Reply::json(&local("bridge", "bridge"))),
-        "none" => return Ok(Reply::json(&local("none", "null"))),
-        _ => {}
+    // `network ls` prints twelve characters of an ID.
+    let is_meant = |it: &json::NetworkResource| {
+        it.name == name_or_id || (name_or_id.len() >= 12 && it.id.starts_with(name_or_id))
+    };
+    if let Some(found) =
+        [local("bridge", "bridge"), host(), local("none", "null")].into_iter().find(is_meant)
+    {
+        return Ok(Reply::json(&found));
     }
     let view = view(engine)?.unwrap_or_default();
     let network = lookup(&view, name_or_id)?;
@@ -76,6 +79,8 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         ));
     }
     let options = body.ipam.as_ref().map(|ipam| ipam.options.clone()).unwrap_or_default();
+    let has_ipv6 =
+        body.enable_ipv6 == Some(true) || body.ipam.iter().flat_map(|it| &it.config).any(is_ipv6);
     let mut spec = parse_spec(body)?;
     let (name, view) = (&spec.name, engine.view()?);
     if view.networks.iter().any(|network| network.name == *name) {
@@ -85,6 +90,9 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     let ipam_warning = (!options.is_empty()).then(|| "IPAM options have no effect".to_owned());
     let mut warnings = as_written::with_level_warning(&view, Vec::from_iter(ipam_warning));
     warnings.extend(ignored_options_warning(&spec));
+    warnings.extend(
+        has_ipv6.then(|| "containers have IPv4 only, so no IPv6 setting applies".to_owned()),
+    );
     let warning = warnings.join("; ");
     let written = json::Ipam { options, ..json::Ipam::default() };
     spec.as_written = as_written::record(&view, &written, &json::Ipam::default());
@@ -190,7 +198,6 @@ fn check_kind(body: &json::NetworkCreate) -> Result<(), ApiError> {
     }
     let unsupported = [
         (!matches!(body.scope.as_str(), "" | "swarm"), "network scopes other than swarm"),
-        (body.enable_ipv6 == Some(true), "networks with IPv6 addresses"),
         (body.enable_ipv4 == Some(false), "networks without IPv4 addresses"),
         (body.config_only, "config-only networks"),
         (
@@ -204,8 +211,13 @@ fn check_kind(body: &json::NetworkCreate) -> Result<(), ApiError> {
     }
 }
 
+fn is_ipv6(pool: &json::IpamConfig) -> bool {
+    pool.subnet.contains(':')
+}
+
 fn parse_spec(body: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
-    let ipam = body.ipam.unwrap_or_default();
+    let mut ipam = body.ipam.unwrap_or_default();
+    ipam.config.retain(|it| !is_ipv6(it));
     if !matches!(ipam.driver.as_str(), "" | "default") {
         return Err(ApiError::unimplemented("non-default IPAM drivers"));
     }

@@ -45,6 +45,9 @@ pub struct Create {
     /// allocate container ip from a sub-range
     #[argh(option, arg_name = "string")]
     pub ip_range: Option<String>,
+    /// ignored with a warning, because containers have IPv4 only
+    #[argh(switch)]
+    pub ipv6: bool,
     /// set metadata on a network
     #[argh(option, arg_name = "list")]
     pub label: Vec<String>,

@@ -123,6 +123,9 @@ pub struct ContainerFlags {
     /// a fixed address on the first network
     #[argh(option, arg_name = "string")]
     pub ip: Option<String>,
+    /// ignored with a warning, because containers have IPv4 only
+    #[argh(option, arg_name = "string")]
+    pub ip6: Option<String>,
     /// the IPC namespace: "host" or "private"
     #[argh(option, arg_name = "string")]
     pub ipc: Option<String>,

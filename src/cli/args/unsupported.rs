@@ -29,7 +29,6 @@ const UNSUPPORTED_FLAGS: [(&str, &[&str]); 10] = [
             "attach",
             "cidfile",
             "gpus",
-            "ip6",
             "link",
             "mac-address",
             "memory-swap",
@@ -43,10 +42,7 @@ const UNSUPPORTED_FLAGS: [(&str, &[&str]); 10] = [
     ("join", &["data-path-addr"]),
     ("ca", &["ca-cert", "ca-key", "external-ca"]),
     ("update", &["external-ca", "restart"]),
-    (
-        "network create",
-        &["aux-address", "config-from", "config-only", "ipam-driver", "ipv6", "scope"],
-    ),
+    ("network create", &["aux-address", "config-from", "config-only", "ipam-driver", "scope"]),
 ];
 
 /// Whether Docker has this flag of the command `path`, and this program does not.

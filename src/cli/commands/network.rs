@@ -70,6 +70,7 @@ fn create(args: Create, ctx: &mut Context) -> Result<(), CliError> {
         driver: args.driver.unwrap_or_else(|| "overlay".to_owned()),
         ipam: Some(Ipam { driver: "default".to_owned(), config, ..Ipam::default() }),
         internal: args.internal,
+        enable_ipv6: args.ipv6.then_some(true),
         attachable: args.attachable,
         ingress: args.ingress,
         options: labels(&args.opt),

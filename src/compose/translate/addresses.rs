@@ -18,8 +18,10 @@ pub(super) fn parse(settings: &Field<'_>, network: &Field<'_>) -> String {
                 .node
                 .get("ipam")
                 .and_then(|it| it.items_at("config").iter().find(|it| !super::ipv6::is_pool(it)));
-            let subnet: Option<Subnet> = pool.and_then(|it| it.str_at("subnet")?.parse().ok());
+            let subnet = pool.and_then(|it| it.str_at("subnet"));
             let subnet = subnet.ok_or("the network needs a subnet: add one under ipam.config")?;
+            // The network reports its invalid subnet.
+            let Ok(subnet) = subnet.parse::<Subnet>() else { return Ok(address.to_string()) };
             let gateway = pool.and_then(|it| it.str_at("gateway")?.parse().ok()).or(subnet.nth(1));
             subnet.check_host(address, gateway.unwrap_or(subnet.base))?;
         }

@@ -74,7 +74,7 @@ fn allow(allowed: &Field<'_>, spec: &mut ServiceSpec) {
         return allowed.refuse("write a list, such as [192.168.1.0/24]");
     }
     allowed.skip();
-    let subnets = allowed.children().into_iter().filter_map(|it| it.1.parse(str::parse::<Subnet>));
+    let subnets = allowed.children().into_iter().filter_map(|it| it.1.parse(Subnet::parse_block));
     let subnets: Vec<_> = subnets.map(|it| it.to_string()).collect();
     spec.labels.insert(LABEL_ALLOWED_SUBNETS.to_owned(), subnets.join(","));
 }

@@ -1,5 +1,7 @@
 //! Networks, a service's names on them, and its published ports.
 
+use std::cmp::Reverse;
+
 use super::field::Field;
 use super::{Scope, addresses, sharing};
 use crate::base::collections::{BTreeMap, BTreeSet};
@@ -73,7 +75,11 @@ pub(super) fn attachments(
         return vec![NetworkAttachmentConfig { target, ..Default::default() }];
     }
     let mut attachments = Vec::new();
-    for (network, settings) in service.get("networks").map(|it| it.entries()).unwrap_or_default() {
+    let mut networks = service.get("networks").map(|it| it.entries()).unwrap_or_default();
+    if scope.defaults == Defaults::Compose {
+        order_interfaces(scope, &mut networks);
+    }
+    for (network, settings) in networks {
         let Some((definition, target)) = scope.definition("networks", network) else { continue };
         let mut aliases = names.clone();
         aliases.extend(settings.texts("aliases"));
@@ -86,6 +92,31 @@ pub(super) fn attachments(
         attachments.push(NetworkAttachmentConfig { target, aliases, driver_opts, ipv4_address });
     }
     attachments
+}
+
+/// Puts a service's networks in the order of its interfaces. The first has the default route.
+fn order_interfaces(scope: &Scope<'_>, networks: &mut [(&str, Field<'_>)]) {
+    let is_internal =
+        |key| scope.definition("networks", key).is_some_and(|it| it.0.flag("internal"));
+    let has_names = networks.iter().any(|it| it.1.get("interface_name").is_some());
+    for index in 0..networks.len() {
+        let name = format!("eth{index}");
+        let rank = |at: &usize| {
+            let (key, settings) = &networks[*at];
+            let by_name =
+                settings.text("interface_name").map_or(1, |it| if it == name { 0 } else { 2 });
+            let priority =
+                ["gw_priority", "priority"].map(|it| settings.number(it).unwrap_or(0_i64));
+            // The node puts internal networks last. Without names, the spec need not show that.
+            (has_names && is_internal(key), by_name, Reverse(priority))
+        };
+        let next = (index..networks.len()).min_by_key(rank).unwrap_or(index);
+        networks[index..=next].rotate_right(1);
+        let chosen = networks[index].1.get("interface_name");
+        if let Some(field) = chosen.filter(|it| it.as_text().as_ref() != Some(&name)) {
+            field.error("use eth0, eth1 and so on without a gap, with internal networks last");
+        }
+    }
 }
 
 fn network_mode(mode: &str) -> Result<String, String> {

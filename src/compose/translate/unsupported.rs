@@ -14,7 +14,7 @@ const IGNORED_KEYS: &[(&[&str], &str)] = &[
     (&["blkio_config", "storage_opt"], "skep does not limit disk use"),
     (&["cgroup_parent"], "skep places containers in its own cgroup"),
     (&["selinux"], "skep does not relabel files for SELinux"),
-    (&["priority", "gw_priority"], "skep chooses the order of a task's networks"),
+    (&["priority", "gw_priority"], "a task of a stack has one interface"),
     (&["app_protocol"], "the routing mesh treats all protocols alike"),
     (&["pull_refresh_after"], "set pull_policy to always, or run 'skep compose pull'"),
 ];

@@ -213,6 +213,17 @@ impl FromStr for Subnet {
 
     /// Parses a subnet that is valid for a network.
     fn from_str(text: &str) -> Result<Self, SubnetError> {
+        Self::parse_up_to(text, 30)
+    }
+}
+
+impl Subnet {
+    /// Parses a block of addresses that may be too small for a network.
+    pub fn parse_block(text: &str) -> Result<Self, SubnetError> {
+        Self::parse_up_to(text, 32)
+    }
+
+    fn parse_up_to(text: &str, prefix_max: u8) -> Result<Self, SubnetError> {
         let format_error = || SubnetError::Format(text.to_owned());
         let (address, prefix) = text.split_once('/').ok_or_else(format_error)?;
         let prefix: u8 = prefix.parse().map_err(|_no_number| format_error())?;
@@ -221,7 +232,7 @@ impl FromStr for Subnet {
             Ok(std::net::IpAddr::V6(_)) => return Err(SubnetError::Ipv6(text.to_owned())),
             Err(_) => return Err(format_error()),
         };
-        if !(8..=30).contains(&prefix) {
+        if !(8..=prefix_max).contains(&prefix) {
             return Err(SubnetError::Prefix(text.to_owned()));
         }
         let mask = u32::MAX << (32 - prefix);

@@ -233,15 +233,22 @@ impl Task {
     }
 
     fn has_definition_of(&self, service: &Service) -> bool {
-        self.has_container_of(service) && self.spec.restart == service.spec.task.restart
+        self.spec.container.is_equivalent(&service.spec.task.container)
+            && self.spec.restart == service.spec.task.restart
+            && self.has_environment_of(service)
     }
 
-    /// Whether its container has the service's current definition.
+    /// Whether its container has the service's current definition. A container that begins to share
+    /// its network restarts, but keeps its files.
     #[must_use]
     pub fn has_container_of(&self, service: &Service) -> bool {
+        self.spec.container.unshared().is_equivalent(&service.spec.task.container.unshared())
+            && self.has_environment_of(service)
+    }
+
+    fn has_environment_of(&self, service: &Service) -> bool {
         let (current, desired) = (&self.spec, &service.spec.task);
-        current.container.is_equivalent(&desired.container)
-            && current.resources == desired.resources
+        current.resources == desired.resources
             && current.log == desired.log
             && current.networks == desired.networks
             && current.on_disconnect == desired.on_disconnect
@@ -253,7 +260,6 @@ impl Task {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Address {
     pub network: NetworkId,
-    /// The address; a task has it as a /32 on its veth.
     pub address: Ipv4Addr,
 }
 

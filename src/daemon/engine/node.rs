@@ -104,8 +104,9 @@ impl LocalNode for Handle {
         let blocked = self.shared.host.net.owners_without_tunnel().into_iter().map(|service| {
             let text = format!(
                 "the kill switch of service {service} blocks the containers that share its network, \
-                 and it has never had a tunnel: check 'skep service logs {service}', or if it is no \
-                 VPN client, add 'x-skep: {{kill_switch: false}}' to it and deploy again"
+                 and it has had no tunnel so far: check 'skep service logs {service}', or if it is \
+                 no VPN client, deploy it with 'x-skep: {{kill_switch: false}}' (for 'skep run': \
+                 --label skep.kill-switch=false)"
             );
             Warning { service, ..Warning::new(KIND_KILL_SWITCH, text) }
         });

@@ -44,7 +44,12 @@ impl Net {
             thread::Builder::new().spawn(check).ok()?.join().ok()?
         };
         let dirs = self.shared_dirs().unwrap_or_default().into_iter();
-        dirs.filter(|dir| !dir.join(HAD_TUNNEL).exists()).filter_map(owner).collect()
+        let has_members =
+            |dir: &PathBuf| dir.join("users").read_dir().is_ok_and(|it| it.count() > 1);
+        dirs.filter(has_members)
+            .filter(|dir| !dir.join(HAD_TUNNEL).exists())
+            .filter_map(owner)
+            .collect()
     }
 }
 
@@ -68,8 +73,14 @@ fn watch(nft: &Nft, dir: &Path) -> Result<()> {
         let subnets = past_tunnel.map(Route::subnet).filter(|it| is_private(*it));
         let subnets: Vec<Subnet> = subnets.take(SUBNETS_MAX).collect();
         if applied.as_ref() != Some(&subnets) {
-            nft.apply("allow the owner's private routes", &render_routed(&subnets))?;
-            applied = Some(subnets);
+            let result = nft.apply("allow the owner's private routes", &render_routed(&subnets));
+            applied = result.is_ok().then_some(subnets);
+            log_err!(
+                warn,
+                result,
+                "the kill switch of {} waits for the next route change",
+                dir.display()
+            );
         }
         // The interface of a VPN server or a mesh VPN leads only to private addresses.
         let is_tunnel = |route: &Route| {

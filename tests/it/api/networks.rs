@@ -66,7 +66,6 @@ fn invalid_networks_are_rejected() {
         for (arguments, expected) in [
             (&["-d", "host", "x"][..], "networks of driver host"),
             (&["-d", "macvlan", "x"], "plugin \"macvlan\" not found"),
-            (&["-d", "overlay", "--ipv6", "x"], "networks with IPv6 addresses"),
             (&["-d", "overlay", "host"], "operation is not permitted on predefined host network"),
             (
                 &["-d", "overlay", "--subnet", "10.99.0.128/25", "x"],

@@ -133,3 +133,35 @@ networks: {{default: {{ipam: {{config: [{{subnet: {subnet}}}]}}}}}}"
     assert_refused(UP, free, "guest, which is outside the project");
     assert_eq!(node.api("/services/app_web")["Spec"], before);
 }
+
+#[test]
+fn a_service_never_runs_without_its_network() {
+    let cluster = start(&[]);
+    let node = &cluster.nodes[0];
+    let file = "
+  db: {<<: *base}
+  migration: {<<: *base, command: 'true'}
+networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
+    run(&cluster, UP, file);
+    node.wait("the exit", || node.tasks("app_migration", "complete").pop());
+    let file = &file.replace("77", "78");
+    run(&cluster, "compose -p app -f FILE up --no-start", file);
+    assert_eq!(node.api("/services/app_migration")["Spec"]["Stopped"], true);
+    assert!(node.fails(&["service", "rollback", "app_db"]).err.contains("not found"));
+
+    // An interrupted change leaves this state.
+    node.ok(&["compose", "-p", "app", "stop"]);
+    node.ok(&[
+        "service",
+        "update",
+        "-d",
+        "--label-add",
+        "skep.detached",
+        "--network-rm",
+        "app_default",
+        "app_db",
+    ]);
+    assert!(node.fails(&["compose", "-p", "app", "start", "db"]).err.contains("interrupted"));
+    run(&cluster, UP, file);
+    wait_address(node, "app_db", "10.78.0.");
+}

@@ -13,7 +13,7 @@ fn members_of_another_project_stay_behind_the_kill_switch() {
     let node = &cluster.nodes[0];
     run_checked(node.command("ip").args(["address", "add", "10.9.0.99/32", "dev", "lo"]));
     let owner = "
-  vpn: {<<: *base, container_name: tunnel, x-skep: {kill_switch: true, allowed_subnets: [10.9.0.96/29]}}";
+  vpn: {<<: *base, container_name: tunnel, x-skep: {kill_switch: true, allowed_subnets: [10.9.0.99/32]}}";
     let members = "
   web: {<<: *base, network_mode: 'container:tunnel'}
   agent: {<<: *base, network_mode: 'service:web'}";
@@ -30,7 +30,9 @@ fn members_of_another_project_stay_behind_the_kill_switch() {
     run(&cluster, VPN_UP, owner);
     run(&cluster, &format!("{UP} --dry-run"), members);
     assert_eq!(inspect(node, "tunnel", ".Id"), first);
-    assert!(run(&cluster, UP, members).err.contains("Replacing the container of service vpn_vpn"));
+    wait_output(node, "tunnel", "touch /kept", "");
+    assert!(run(&cluster, UP, members).err.contains("Restarting service vpn_vpn"));
+    node.ok(&["exec", "tunnel", "cat", "/kept"]);
     assert_joined();
     assert!(!run(&cluster, UP, members).err.contains("Updating"));
     assert!(run(&cluster, VPN_UP, owner).err.contains("vpn_vpn is up to date"));
@@ -39,9 +41,10 @@ fn members_of_another_project_stay_behind_the_kill_switch() {
 
     run(&cluster, "compose -p vpn down", owner);
     assert_blocked();
+    assert!(node.fails(&["restart", "app_web"]).err.contains("start that first"));
+    assert!(run(&cluster, "compose -p app ps", members).err.contains("vpn_vpn is gone"));
     run(&cluster, VPN_UP, owner);
     assert_joined();
-    // This comes last, because a member's ping with the same ID would match the established flow.
     wait_output(node, "tunnel", "ping -c1 10.9.0.1", "");
     run(&cluster, "compose -p app down", members);
     assert!(run(&cluster, VPN_UP, owner).err.contains("vpn_vpn is up to date"));
@@ -70,7 +73,10 @@ fn run_joins_the_network_of_a_container() {
     assert!(first.err.contains("only through its tunnel"), "{first:?}");
     assert_eq!(first.out, wait_output(node, "tunnel", NAMESPACE, "net"));
     let second = join("tunnel", "busybox ping -c1 -W1 10.9.0.1");
-    assert!(second.code == 1 && !second.err.contains("Replacing"), "{second:?}");
+    assert!(second.code == 1 && !second.err.contains("Restarting"), "{second:?}");
+    node.wait("the warning ends with the last member", || {
+        (!node.api("/skep/warnings").to_string().contains("kill switch")).then_some(())
+    });
     assert_eq!(join("open", "busybox ping -c1 10.9.0.1").code, 0);
     for (name, error) in [
         ("tunel", "\"tunel\": it does not exist"),

@@ -1,6 +1,7 @@
 //! The addresses and routes that a container sees, and the address from which it calls.
 
-use super::container_names::{UP, run, start, wait_output};
+use super::container_names::{UP, inspect, run, start, try_run, wait_output};
+use crate::node::run_checked;
 
 /// Serves the client's address at [`CLIENT`].
 const SERVER: &str = r##"stop_signal: KILL, command: [sh, -c, 'mkdir -p /www/cgi-bin; cd /www;
@@ -70,4 +71,56 @@ fn a_sole_replica_calls_from_the_address_of_its_name() {
     wait_output(node, "app_app", &format!("{lookup} | wc -l"), "3");
     run(&cluster, &format!("{UP} --scale proxy=1"), &moved);
     assert_one_address();
+}
+
+#[test]
+fn a_sole_replica_that_restarts_without_a_manager_reaches_other_nodes() {
+    let mut cluster = start(&["worker"]);
+    let services = format!(
+        "
+  db: {{<<: *base, {SERVER}, ON_0}}
+  app:
+    <<: *base
+    deploy: {{restart_policy: {{delay: 5s}}, placement: {{constraints: [node.role==worker]}}}}"
+    );
+    run(&cluster, UP, &services);
+    let manager = &cluster.nodes[0];
+    let pid = inspect(manager, "app_app", ".State.Pid");
+    run_checked(manager.command("busybox").args(["kill", "-9", &pid]));
+    manager.wait("the successor", || manager.tasks("app_app", "ready").pop());
+    cluster.nodes[0].stop_daemon();
+    wait_output(&cluster.nodes[1], "app-app-1", &format!("wget -qO- http://db/{CLIENT}"), "from ");
+    cluster.nodes[0].start_daemon();
+}
+
+#[test]
+fn ipv6_flags_give_a_warning() {
+    let cluster = start(&[]);
+    let create = "network create -d bridge --ipv6 --subnet 10.42.42.0/24 --subnet fdcc::/64 wg";
+    assert!(run(&cluster, create, "").err.contains("IPv4 only"));
+    for id in run(&cluster, "network ls -q", "").out.lines() {
+        cluster.nodes[0].ok(&["network", "inspect", id]);
+    }
+    let container =
+        "run --rm --network wg --ip6 fdcc::2a --ip 10.42.42.42 busybox:test busybox ip address";
+    let output = run(&cluster, container, "");
+    assert!(
+        output.out.contains("10.42.42.42/24") && output.err.contains("IPv4 only"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn the_file_chooses_the_order_of_interfaces() {
+    let cluster = start(&[]);
+    let services = "
+  named: {<<: *base, networks: {a: , b: {interface_name: eth0}}}
+  second: {<<: *base, networks: {a: {interface_name: eth1}, b: }}
+  gateway: {<<: *base, networks: {a: {priority: 9}, b: {gw_priority: 1}}}
+networks: {a: , b: {ipam: {config: [{subnet: 172.28.0.0/24}]}}}";
+    assert!(try_run(&cluster, UP, &services.replace("eth1", "lan")).err.contains("use eth0"));
+    run(&cluster, UP, services);
+    for service in ["app_named", "app_second", "app_gateway"] {
+        wait_output(&cluster.nodes[0], service, "ip route", "default via 172.28.0.1 dev eth0");
+    }
 }

@@ -19,6 +19,7 @@ use crate::logic::restore::hold_reason;
 use crate::model::compose_labels::CREATE_ONLY;
 use crate::model::container::{LEVEL, ReplicaCommand};
 use crate::model::error_code::ErrorCode;
+use crate::model::name::Name;
 use crate::model::node::NodeState;
 use crate::model::service::{Mode, Service};
 use crate::model::task::Task;
@@ -74,6 +75,15 @@ pub(super) fn run(
     let view = with_created(view);
     let Ok(task) = lookup(&view, name_or_id) else { return Ok(None) };
     let Some(service) = service_for(&view, task, action) else { return Ok(None) };
+    let is_down =
+        |owner: &&Name| view.services.iter().all(|it| it.spec.name != **owner || it.spec.stopped);
+    if let Some(owner) =
+        service.spec.task.sharing().joined().find(is_down).filter(|_| action != "stop")
+    {
+        let text =
+            format!("service {owner}, whose namespaces it joins, is not running: start that first");
+        return Err(ApiError::new(409, text));
+    }
     let replica = Replica { api, request, service, task };
     let active = replica.tasks(&view).filter(|it| it.is_active());
     // An older task may be on a node that is down.

@@ -22,7 +22,7 @@ use crate::compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack}
 use crate::model::compose_labels::is_one_off;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::task::Task;
-use crate::model::service::LABEL_RESERVED_ADDRESSES;
+use crate::model::service::{LABEL_DETACHED, LABEL_RESERVED_ADDRESSES};
 
 /// How long the nodes may take to clean up stopped tasks. The deploy then continues, and the manager
 /// refuses a subnet in which a task still has an address.
@@ -62,6 +62,7 @@ pub(super) struct AddressPlanner<'a> {
     /// The new definitions of the networks that are created again.
     pub recreated: &'a [&'a Network],
     pub may_recreate: bool,
+    pub no_start: bool,
 }
 
 impl AddressPlanner<'_> {
@@ -104,6 +105,11 @@ impl AddressPlanner<'_> {
                 }
             }
         }
+        let idle = plan.services.iter().map(|it| &it.current);
+        for service in idle.filter(|it| self.no_start && is_idle(it, &self.cluster.tasks)) {
+            let own = planned.iter_mut().filter(|it| it.name() == service.spec.name);
+            own.for_each(|it| it.desired.spec.stopped = true);
+        }
         plan.add_unselected(planned, &self.cluster.tasks);
         plan
     }
@@ -143,6 +149,7 @@ impl AddressPlanner<'_> {
             attached.labels.insert(LABEL_RESERVED_ADDRESSES.to_owned(), list.clone());
         }
         let mut detached = attached.clone();
+        detached.labels.insert(LABEL_DETACHED.to_owned(), String::new());
         for attachment in &mut attached.task_template.networks {
             let network = self.cluster.networks.iter().find(|it| it.id == attachment.target);
             let Some(name) = network.map(|it| &it.name) else { continue };

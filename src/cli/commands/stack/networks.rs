@@ -118,8 +118,11 @@ fn to_create(
             let desired = subnet(request.ipam.as_ref());
             let overlaps =
                 |other: Option<Subnet>| desired.zip(other).is_some_and(|(a, b)| a.overlaps(b));
-            if let Some((other, _)) = existing.chain(planned).find(|(_, it)| overlaps(*it)) {
-                let message = format!("the subnet overlaps network {other}: change or remove it");
+            if let Some((other, Some(taken))) =
+                existing.chain(planned).find(|(_, it)| overlaps(*it))
+            {
+                let message =
+                    format!("the subnet overlaps network {other} ({taken}): choose another subnet");
                 origin.error(diagnostics, message);
             }
             let is_inside = |address: &str| {

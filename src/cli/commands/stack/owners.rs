@@ -57,7 +57,7 @@ pub(super) fn resolve(
                 {
                     let mut update = ServicePlan { current: Some(owner.clone()), ..<_>::default() };
                     update.desired.spec = owner.spec.clone();
-                    // No client attaches to the new container.
+                    // No client attaches to the restarted container.
                     update.desired.spec.labels.remove(AWAIT_CLIENT);
                     share(&mut update.desired.spec);
                     updates.push(update);
@@ -139,9 +139,7 @@ fn share(spec: &mut ServiceSpec) {
 pub(super) fn update(owner: ServicePlan, ctx: &mut Context) -> Result<(), CliError> {
     // `run` hides the other output of its deploy.
     let name = owner.name();
-    ctx.print_error(&format!(
-        "Replacing the container of service {name} once, to share its network"
-    ))?;
+    ctx.print_error(&format!("Restarting service {name} once, to share its network"))?;
     super::plan::kill_switch_note(&owner).iter().try_for_each(|note| ctx.print_error(note))?;
     let stack = stack_of(&owner.desired.spec.labels).unwrap_or_default().to_owned();
     let plan =

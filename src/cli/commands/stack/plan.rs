@@ -92,7 +92,9 @@ impl Plan {
         order::check_ports(&mut services, &holders, &mut diagnostics);
         super::standbys::check(&services, &cluster, &mut diagnostics);
         let (recreated, may_recreate) = (&networks.recreated, options.change_addresses);
-        let planner = AddressPlanner { stack, cluster: &cluster, recreated, may_recreate };
+        let no_start = options.no_start;
+        let planner =
+            AddressPlanner { stack, cluster: &cluster, recreated, may_recreate, no_start };
         let addresses = planner.plan(&mut services, &retained, &mut diagnostics);
         let services = order::sort(services, &mut diagnostics);
         notes.extend(services.iter().flat_map(service_notes));

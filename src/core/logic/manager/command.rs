@@ -21,7 +21,9 @@ use crate::model::image::tag_record;
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::protocol::route::LISTENERS_MAX;
 use crate::model::security::registry_auth;
-use crate::model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
+use crate::model::service::{
+    LABEL_DETACHED, Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus,
+};
 use crate::model::spec_check::ValidSpec;
 
 /// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
@@ -219,7 +221,9 @@ impl Manager {
         service.vips = allocator::fixed::vips_after_update(old, &spec);
         // An update that keeps the definition also keeps the rollback target.
         let replaced = std::mem::replace(&mut service.spec, spec);
-        if !replaced.has_same_definition(&service.spec) || service.previous_spec.is_none() {
+        let is_target = !replaced.has_same_definition(&service.spec)
+            && !replaced.labels.contains_key(LABEL_DETACHED);
+        if is_target || service.previous_spec.is_none() {
             service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
         }
         service.ports = ports;

@@ -195,6 +195,14 @@ impl Mesh {
                 set(RecordKey::Service(network.id, id), record);
             }
         }
+        let borrowers = self
+            .tasks
+            .iter()
+            .filter_map(|it| store.task(it.0))
+            .filter(|it| it.takes_service_addresses());
+        let successors = borrowers.flat_map(|it| store.tasks_of_slot(it.service, it.slot));
+        let successors: Vec<_> = successors.flat_map(|it| task_networks(it)).collect();
+        self.tasks.extend(successors);
         for (id, network_id) in std::mem::take(&mut self.tasks) {
             let up = |node| !is_down(node);
             let task = store.task(id).filter(|task| task.node.is_some_and(up));
@@ -260,13 +268,19 @@ fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshReco
     let fallback =
         !serves && task.keeps_unhealthy() && task.is_active() && state >= TaskState::Starting;
     let ports = PublishedPort::ingress_ports(&task.ports);
+    // A waiting successor needs its record, because its node may start it without a manager.
+    let is_taken = || {
+        store
+            .tasks_of_slot(task.service, task.slot)
+            .any(|it| it.id != task.id && !it.status.state.is_terminal())
+    };
     let has_record = match network.ingress {
         true => (serves || fallback) && !ports.is_empty(),
         false => {
             network.connectivity() != Connectivity::ExternalOnly
                 && state >= TaskState::Assigned
                 && !state.is_terminal()
-                && (task.desired > TaskState::Ready || !task.borrows(address))
+                && (task.desired > TaskState::Ready || !(task.borrows(address) && is_taken()))
         }
     };
     // A replacement that waits for its turn must not take the hostname from its predecessor.

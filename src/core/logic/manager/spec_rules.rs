@@ -7,6 +7,7 @@ use crate::logic::allocator::fixed;
 use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::template;
 use crate::model::encoding::schema;
+use crate::model::service::LABEL_DETACHED;
 use crate::model::service::ServiceSpec;
 
 /// Validates `spec` as the first or next spec of its service, and returns the nodes that satisfy its
@@ -61,6 +62,13 @@ pub(super) fn check_change(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), C
     };
     if old.name != new.name {
         return refuse("renaming services is not supported");
+    }
+    if !new.stopped && new.labels.contains_key(LABEL_DETACHED) {
+        return Err(CommandError::Precondition(format!(
+            "service {} lacks a network, because a change of addresses was interrupted: run 'skep \
+             compose up -d' with the file and profile that define it",
+            new.name
+        )));
     }
     let same_mode = std::mem::discriminant(&old.mode) == std::mem::discriminant(&new.mode);
     if same_mode { Ok(()) } else { refuse("service mode change is not allowed") }

@@ -110,11 +110,21 @@ impl Sharing {
 }
 
 impl ContainerSpec {
+    /// The spec without the settings that make it the owner of a network.
+    pub(crate) fn unshared(&self) -> Self {
+        let mut spec = self.clone();
+        if spec.options.sharing.network == Share::Owner {
+            (spec.options.sharing.network, spec.options.sharing.kill_switch) = (Share::None, false);
+        }
+        spec.labels.remove(LABEL_ALLOWED_SUBNETS);
+        spec
+    }
+
     /// An invalid entry of the label allows nothing.
     #[must_use]
     pub fn allowed_subnets(&self) -> Vec<Subnet> {
         let list = self.labels.get(LABEL_ALLOWED_SUBNETS).map_or("", String::as_str);
-        list.split(',').filter_map(|it| it.parse().ok()).collect()
+        list.split(',').filter_map(|it| Subnet::parse_block(it).ok()).collect()
     }
 
     pub(crate) fn can_change_routes(&self) -> bool {

@@ -82,7 +82,7 @@ pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Re
                 replica.state = "paused";
             }
             if replica.state == "running" && !args.quiet {
-                node_warnings::report_kill_switch(ctx, service, replica.task)?;
+                node_warnings::report_shared_network(ctx, service, replica.task)?;
             }
             // The manager has not acted on this exit, for example because its disk is full.
             let Task { desired_state, status, .. } = replica.task;

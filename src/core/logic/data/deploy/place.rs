@@ -135,10 +135,11 @@ impl Planner<'_> {
                     members[0].refuse(&format!("{subject}: change the constraints of one of them"))
                 }
                 Some(Found { service, name, nodes, .. }) => service.refuse(&format!(
-                    "{subject}, but {} is on {}: constrain {owner} to that node, or {}",
+                    "{subject}, but {} is on {host}: deploy {owner} with 'deploy: {{placement: \
+                     {{constraints: [node.hostname=={host}]}}}}', or {}",
                     describe(name),
-                    self.catalog.node_name(nodes[0]),
-                    self.catalog.relocation(name, nodes[0], Some(node))
+                    self.catalog.relocation(name, nodes[0], Some(node)),
+                    host = self.catalog.node_name(nodes[0]),
                 )),
                 None if placement.found.is_empty() => {}
                 None => common = vec![node],

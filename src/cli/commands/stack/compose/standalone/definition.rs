@@ -146,7 +146,11 @@ fn add_networks(
 ) -> Result<(), CliError> {
     let first = flags.network.first().map_or("bridge", String::as_str);
     if matches!(first, "bridge" | "default" | "host" | "none") || first.contains(':') {
-        if flags.network.len() > 1 || flags.ip.is_some() || !flags.network_alias.is_empty() {
+        if flags.network.len() > 1
+            || flags.ip.is_some()
+            || flags.ip6.is_some()
+            || !flags.network_alias.is_empty()
+        {
             return Err(plain(format!(
                 "the network {first} allows no --ip, --network-alias or second network: use one \
                  from 'skep network create'"
@@ -160,6 +164,7 @@ fn add_networks(
         service["networks"][name] = json!({ "aliases": flags.network_alias });
     }
     service["networks"][first]["ipv4_address"] = json!(flags.ip);
+    service["networks"][first]["ipv6_address"] = json!(flags.ip6);
     Ok(())
 }
 
