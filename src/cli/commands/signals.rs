@@ -36,7 +36,7 @@ pub(super) fn on_interrupt(handle: Box<dyn Fn(Signal, u32) + Send>) -> Result<()
     std::thread::Builder::new().spawn(wait).map(drop).map_err(CliError::Input)
 }
 
-/// Blocks the signals during `work`, whose argument tells whether one has arrived.
+/// Blocks the signals during `work`, whose argument returns whether one has arrived.
 pub(super) fn deferred<T>(
     work: impl FnOnce(&dyn Fn() -> bool) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
