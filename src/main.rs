@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use skep::api::metrics;
 use skep::base::error_chain;
-use skep::cli::{self, CheckResult, Hooks, StartOptions};
-use skep::daemon::config::{self, Config};
+use skep::cli::{self, CheckResult, Hooks, StartOptions, UpgradeOptions};
+use skep::daemon::config::{self, Config, daemon_flags};
 use skep::daemon::handle::Handle;
 use skep::daemon::options::{DATA_ROOT_DEFAULT, EXEC_ROOT_DEFAULT, Options};
 use skep::daemon::{Fatal, StopApi};
@@ -19,7 +19,7 @@ use skep::host::install::prerequisites::Verdict;
 use skep::host::install::start::{self, DaemonOptions};
 use skep::host::install::systemd;
 use skep::host::install::uninstall::BinaryOutcome;
-use skep::host::install::upgrade::Upgraded;
+use skep::host::install::upgrade::{self, Requirements, Upgraded};
 use skep::host::net::address;
 use skep::host::os::code_lock::lock_used_code;
 use skep::host::os::heap::{self, Heap};
@@ -65,10 +65,8 @@ fn main() -> ExitCode {
     match arguments.split_first() {
         Some((&"proxy", rest)) => skep::proxy::run(rest),
         Some((&"hello", _)) => skep::hello::run(),
-        Some((&host::install::upgrade::LEVEL_FLAG, [])) => {
-            print_and_exit(&format!("{FEATURE_LEVEL}\n"))
-        }
-        Some((&host::install::upgrade::LEVEL_FLAG, [data_root])) => print_and_exit(&format!(
+        Some((&upgrade::LEVEL_FLAG, [])) => print_and_exit(&format!("{FEATURE_LEVEL}\n")),
+        Some((&upgrade::LEVEL_FLAG, [data_root])) => print_and_exit(&format!(
             "{}\n",
             host::install::stored_level::required(Path::new(data_root))
         )),
@@ -150,11 +148,6 @@ fn daemon_args(data_root: &Path) -> Vec<String> {
     })
 }
 
-/// The flags after `daemon`.
-fn daemon_flags(args: &[String]) -> &[String] {
-    args.iter().position(|arg| arg == "daemon").map_or(&[], |index| &args[index + 1..])
-}
-
 fn start_daemon(options: &StartOptions) -> Result<(), String> {
     let exe = std::env::current_exe()
         .map_err(|err| format!("cannot find the current executable: {err}"))?;
@@ -210,10 +203,11 @@ fn check_config(data_root: &Path) -> Vec<CheckResult> {
     }
 }
 
-fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
+fn upgrade(options: &UpgradeOptions<'_>) -> Result<String, String> {
+    let UpgradeOptions { file, data_root, is_dry_run, rejoin } = *options;
     require_root()?;
     let (daemon, program) = find_installation(data_root)?;
-    let level = host::install::stored_level::required(data_root);
+    let data_level = host::install::stored_level::required(data_root);
     // The installed release must accept the file too, or a rollback would fail.
     let args = daemon_args(data_root);
     let config = load_config(daemon_flags(&args))?;
@@ -226,10 +220,14 @@ fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
         ));
     }
     let config_args = config.has_settings.then_some(args.as_slice());
-    let upgraded =
-        host::install::upgrade::upgrade(file, &program, daemon.as_ref(), level, config_args)
-            .map_err(|err| error_chain::format(&err))?;
-    let Upgraded { old, new } = upgraded;
+    let required = Requirements { data_level, config_args, rejoin };
+    let describe = |err| error_chain::format(&err);
+    if is_dry_run {
+        let Upgraded { old, new } = upgrade::check(file, &program, required).map_err(describe)?;
+        return Ok(format!("skep {new} can replace {old}. Nothing was changed."));
+    }
+    let Upgraded { old, new } =
+        upgrade::upgrade(file, &program, daemon.as_ref(), required).map_err(describe)?;
     let mut message = match daemon {
         Some(_) => {
             format!("skep {new} replaced {old}; containers and connections kept running.")
@@ -238,7 +236,9 @@ fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
             format!("skep {new} replaced {old}; no daemon is running (start it: skep init).")
         }
     };
-    if file != program && is_packaged(&program) {
+    if rejoin.is_some() {
+        host::install::staging::finish(data_root)?;
+    } else if file != program && is_packaged(&program) {
         message.push_str(
             "\nThe replaced binary belongs to the skep package. dpkg reports the old version until \
              you install the matching .deb.",

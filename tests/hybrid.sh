@@ -96,6 +96,15 @@ for port in 80 81; do
     in_manager curl -sf --max-time 20 -o /dev/null "http://$address:$port/$([ $port = 80 ] || echo busybox)" || failed "no answer on $address:$port"
   done
 done
+
+# The manager already runs this release, and sends the worker the file for its architecture.
+{ cat "$there" && echo; } >"$work/newer"
+cross/package.sh "$here" LICENSE 9.0.0 x86_64 "$work/release"
+cross/package.sh "$work/newer" LICENSE 9.0.0 aarch64 "$work/release"
+tasks=$(on 1 service ps -q hello both)
+on 1 upgrade --cluster "$work/release" | tee "$work/upgrade.txt" || failed "upgrade --cluster failed"
+grep -q 'staging skep-9.0.0-aarch64' "$work/upgrade.txt" || failed "the worker was not upgraded"
+[ "$(on 1 service ps -q hello both)" = "$tasks" ] || failed "the upgrade has replaced a task"
 on 1 service ps hello
 on 1 service ps both
 echo "hybrid: passed: an x86_64 manager and an aarch64 worker, $((SECONDS / 60)) min $((SECONDS % 60)) s"

@@ -8,7 +8,8 @@ use super::router::Route;
 pub(crate) enum Access {
     /// Proxies and monitors. They get no credentials, no files and no control.
     ReadOnly,
-    /// Requests that a manager forwards. They also control this node's containers and volumes.
+    /// Requests that a manager forwards. They also control this node's containers and volumes, and
+    /// can upgrade it.
     Peer,
     Full,
 }
@@ -85,6 +86,7 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::ArchiveGet(_)
         | Route::ArchivePut(_)
         | Route::CheckProbes
+        | Route::Upgrade
         | Route::DataStatus
         | Route::VolumeRemove(_)
         | Route::VolumeTransfer

@@ -53,6 +53,8 @@ pub(crate) enum Route<'a> {
     SwarmFinalizeUpgrade,
     /// `/skep/shutdown`, which Docker does not have
     Shutdown,
+    /// `/skep/upgrade`, which Docker does not have
+    Upgrade,
     /// `GET /nodes`
     Nodes,
     /// `GET /nodes/{id}`
@@ -266,6 +268,7 @@ pub(crate) fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
         path.strip_prefix("skep/volumes/").and_then(|rest| name_before(rest, "archive"));
     let found = match method {
         _ if first == "containers" && rest.contains('/') => container(method, rest),
+        _ if path == "skep/upgrade" => Some(Route::Upgrade),
         "GET" if archived_volume.is_some() => archived_volume.map(Route::VolumeExport),
         "PUT" if archived_volume.is_some() => archived_volume.map(Route::VolumeImport),
         "GET" | "HEAD" => get(method, first, rest),

@@ -17,8 +17,8 @@ pub struct Hooks {
     pub check_addresses: fn(Option<&str>, &str) -> Result<(), CodedError>,
     /// Checks the host's requirements for a daemon with this data root, optionally including ports.
     pub check_host: fn(&Path, bool) -> Result<Vec<CheckResult>, String>,
-    /// Replaces the binary of the daemon with this data root. Returns a summary for the user.
-    pub upgrade: fn(&Path, &Path) -> Result<String, String>,
+    /// Replaces the binary of a daemon. Returns a summary for the user.
+    pub upgrade: fn(&UpgradeOptions<'_>) -> Result<String, String>,
     /// Whether any process of the daemon with this data root is running. Fails if
     /// [`Self::uninstall`] could not proceed. Changes nothing.
     pub check_uninstall: fn(&Path) -> Result<bool, String>,
@@ -63,3 +63,16 @@ pub struct StartOptions {
     /// The directory of the volatile state; the daemon's default when absent.
     pub exec_root: Option<PathBuf>,
 }
+
+/// Options for the upgrade of this host.
+#[derive(Clone, Copy)]
+pub struct UpgradeOptions<'a> {
+    /// The new binary.
+    pub file: &'a Path,
+    pub data_root: &'a Path,
+    pub is_dry_run: bool,
+    /// Waits until a restarted daemon has rejoined its swarm, if a manager has staged the file.
+    pub rejoin: Option<&'a dyn Fn() -> Result<(), String>>,
+}
+
+impl_debug!(UpgradeOptions<'_> { file, .. });

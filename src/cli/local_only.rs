@@ -15,7 +15,7 @@ pub(super) fn check(command: &Command, host: Option<&str>) -> Result<(), CliErro
         Command::Daemon(_) => "daemon",
         Command::Demo(_) => "demo",
         Command::Uninstall(_) => "uninstall",
-        Command::Upgrade(upgrade) if upgrade.file.is_some() => "upgrade FILE",
+        Command::Upgrade(upgrade) if upgrade.file.is_some() && !upgrade.cluster => "upgrade FILE",
         Command::System(System { command: SystemCommand::Shutdown(it) }) if it.if_stopping => {
             "system shutdown --if-stopping"
         }

@@ -40,7 +40,7 @@ use args::{Command, Skep};
 pub(crate) use commands::backup::fuzz::header as fuzz_backup_header;
 use context::{Context, columns};
 use error::{CliError, error_line};
-pub use hooks::{CheckResult, Hooks, StartOptions};
+pub use hooks::{CheckResult, Hooks, StartOptions, UpgradeOptions};
 
 /// Default name prefix for the demo's machines.
 const DEMO_NAME: &str = "skep-demo";
@@ -177,7 +177,7 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Service(service) => service::run(service.command, ctx),
         Command::Stack(stack) => stack::run(stack.command, ctx),
         Command::Uninstall(uninstall) => host::uninstall(&uninstall, ctx, hooks),
-        Command::Upgrade(upgrade) => host::upgrade(&upgrade, ctx, hooks),
+        Command::Upgrade(upgrade) => commands::upgrade::run(&upgrade, ctx, hooks),
         Command::Version(version) => system::version(&version, ctx),
         Command::Volume(volume) => volume::run(volume.command, ctx),
     }

@@ -42,6 +42,8 @@ pub(crate) struct Host {
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) net: Arc<Net>,
     pub(crate) data: DataRoot,
+    /// The API's full-access socket.
+    pub(crate) socket: PathBuf,
     pub(crate) state_writer: StateWriter,
     pub(crate) sealed: Arc<SealedCopies>,
     pub(crate) proxy_config: DataplaneConfig,
@@ -62,15 +64,7 @@ impl Host {
             return Err(Fatal::message("the daemon needs root (sudo skep daemon)"));
         }
         arm_failpoint(options)?;
-        let data = DataRoot::prepare(&options.data_root)
-            .map_err(|err| Fatal::new("cannot use the data root", err))?;
-        let exec = ExecRoot::prepare(&options.exec_root)
-            .map_err(|err| Fatal::new("cannot use the exec root", err))?;
-        if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
-            return Err(Fatal::message(
-                "the data root and the exec root must be different directories",
-            ));
-        }
+        let (data, exec) = prepare_roots(options)?;
         // Lock before touching their contents, since another daemon's containers may depend on
         // both.
         let lock = |what, path| {
@@ -82,10 +76,11 @@ impl Host {
             .map_err(|err| Fatal::new("cannot set up the cgroups", err))?;
         let exe = std::env::current_exe()
             .map_err(|err| Fatal::new("cannot find the path of this executable", err))?;
+        let socket = options.socket().map_err(Fatal::message)?;
         let runtime = Runtime::open(RuntimeConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
-            api_socket: options.socket().map_err(Fatal::message)?,
+            api_socket: socket.clone(),
             cgroup_parent: cgroups.tasks.clone(),
             runc: PathBuf::from("runc"),
             exe: exe.clone(),
@@ -120,6 +115,7 @@ impl Host {
             sealed: Arc::new(SealedCopies::new(data.path())),
             had_swarm: AtomicBool::new(Identity::path(data.path()).exists()),
             data,
+            socket,
             proxy_config,
             clock: Clock::new(),
             event_log: Arc::default(),
@@ -157,6 +153,19 @@ impl Host {
     pub(crate) fn stale_images(&self) -> StaleImages {
         StaleImages { data: self.data.clone(), images: Arc::clone(&self.images) }
     }
+}
+
+fn prepare_roots(options: &Options) -> Result<(DataRoot, ExecRoot), Fatal> {
+    let data = DataRoot::prepare(&options.data_root)
+        .map_err(|err| Fatal::new("cannot use the data root", err))?;
+    let exec = ExecRoot::prepare(&options.exec_root)
+        .map_err(|err| Fatal::new("cannot use the exec root", err))?;
+    if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
+        return Err(Fatal::message(
+            "the data root and the exec root must be different directories",
+        ));
+    }
+    Ok((data, exec))
 }
 
 fn open_images(config: &Config, data: &DataRoot, info: &HostInfo) -> Result<ImageStore, Fatal> {

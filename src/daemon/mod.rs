@@ -130,7 +130,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
         .map_err(|err| Fatal::new("cannot wait for signals", err))?;
     let shared = Arc::new(Shared::new(Arc::clone(&host), sender));
     image_gc::install(&host, &shared);
-    let socket = options.socket().map_err(Fatal::message)?;
+    let socket = &host.socket;
     let mut identity = Identity::read(&options.data_root)
         .map_err(|err| Remedy::ResetNode.wrap(&host.data, "cannot read the node identity", err))?;
     if identity.as_ref().is_none_or(|identity| identity.leaving) {
@@ -145,7 +145,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
                 start_metrics(listener, handle.clone())
                     .map_err(|err| Fatal::new("cannot serve metrics", err))?;
             }
-            api = Some(start_api(handle, &socket, &options.exec_root.join("api.sock"))?);
+            api = Some(start_api(handle, socket, &options.exec_root.join("api.sock"))?);
             install::upgrade::clean_up_interrupted();
             install::notify::ready();
             update_systemd_unit(options.data_root.clone());

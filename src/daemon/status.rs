@@ -19,6 +19,8 @@ use crate::model::node::NodeState;
 pub struct NodeStatus {
     /// For each service, how many of its tasks on this node ended and were due for a replacement.
     pub restarts: BTreeMap<String, u64>,
+    /// The node is the leader, or has a session with it.
+    pub has_session: bool,
     /// `None` on a worker and on a locked manager.
     pub manager: Option<ManagerStatus>,
     /// Read from disk by the caller, because a locked manager has not loaded its credentials.
@@ -63,7 +65,7 @@ impl ProxyStatus {
 
 impl NodeStatus {
     pub(super) fn new(worker: &Worker, manager: Option<ManagerStatus>) -> Self {
-        Self { restarts: worker.restart_counts(), manager, certificate_expiry: None }
+        Self { restarts: worker.restart_counts(), manager, ..Self::default() }
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Node {
     pub(crate) dir: PathBuf,
     pub(crate) netns: String,
     daemon: Option<Child>,
-    daemon_args: Vec<String>,
+    pub(crate) daemon_args: Vec<String>,
     /// The program that the daemon is started from.
     pub(crate) program: PathBuf,
 }

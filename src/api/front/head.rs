@@ -233,7 +233,8 @@ impl RequestHead {
         let path = self.unversioned_path();
         path == "/images/load"
             || self.method == "POST" && matches!(path, "/skep/restore" | "/skep/takeover-plan")
-            || self.method == "PUT" && path.ends_with("/archive")
+            || self.method == "PUT"
+                && (path.ends_with("/archive") || path.ends_with("/skep/upgrade"))
     }
 
     /// Serializes the head for the upstream server, with `Connection: close`.

@@ -34,6 +34,7 @@ mod swarm;
 mod system;
 mod task;
 mod top;
+mod upgrade;
 pub(super) mod usage;
 mod volume;
 mod volume_archive;
@@ -85,6 +86,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::DetachedCopies => detached_copy::list(engine),
         Route::DetachedCopyChange => detached_copy::change(engine, request),
         Route::Shutdown => system::shutdown(engine),
+        Route::Upgrade => upgrade::handle(engine, request),
         Route::Nodes => node::list(engine, request),
         Route::Node(id) => node::inspect(engine, id),
         Route::NodeUpdate(id) => node::update(engine, id, request),

@@ -15,17 +15,29 @@ pub struct Check {
     pub data_root: Option<String>,
 }
 
-/// Replace this host's skep binary without interrupting containers or connections
+/// Upgrade skep on this host or on all nodes, without interrupting containers or connections
 #[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "upgrade", note = "[FILE]")]
+#[argh(subcommand, name = "upgrade", note = "[FILE|FOLDER]")]
 pub struct Upgrade {
+    /// on a manager: upgrade all nodes, one at a time, to the release in FOLDER
+    #[argh(switch)]
+    pub cluster: bool,
     /// directory of the daemon's persistent state (default: from daemon.json, or "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
+    /// check the release without installing it
+    #[argh(switch)]
+    pub dry_run: bool,
     /// end the rollback window and enable the new release's features (on a manager, without FILE)
     #[argh(switch)]
     pub finalize: bool,
-    /// the new binary
+    /// with --cluster: accept that services with on-disconnect=stop may restart
+    #[argh(switch)]
+    pub force: bool,
+    /// install the release that a manager has sent, with the unlock key from standard input
+    #[argh(switch, hidden_help)]
+    pub staged: bool,
+    /// the new binary, or the folder of a release
     #[argh(positional)]
     pub file: Option<String>,
 }

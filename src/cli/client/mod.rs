@@ -87,7 +87,7 @@ pub enum Payload<'a> {
     None,
     /// JSON text.
     Json(Vec<u8>),
-    /// A tar archive of unknown length, in chunks.
+    /// A tar archive or another file of unknown length, in chunks.
     Tar {
         reader: &'a mut dyn Read,
         /// The source's name, for error messages.

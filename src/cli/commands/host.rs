@@ -1,19 +1,15 @@
-//! `check`, `upgrade` and `uninstall`: commands that act on the host rather than the swarm.
+//! `check` and `uninstall`: commands that act on the host rather than the swarm.
 
 use std::path::{Path, PathBuf};
 
-use crate::cli::args::host::{Check, Uninstall, Upgrade};
+use crate::cli::args::host::{Check, Uninstall};
 use crate::cli::context::{Context, confirm};
 use crate::cli::defaults::DATA_ROOT_DEFAULT;
 use crate::cli::error::{CliError, plain};
 use crate::cli::hooks::{CheckResult, Hooks};
 use crate::cli::output::table::align;
-use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::Info;
 use crate::model::error_code::ErrorCode;
-
-/// How long `upgrade` waits for the daemon's data root before it uses the configured one.
-const INFO_TIMEOUT_SECS: u64 = 10;
 
 /// Checks this host against skep's requirements and prints the results.
 pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
@@ -72,46 +68,11 @@ fn format_results<'a>(results: impl Iterator<Item = &'a CheckResult>) -> String 
     align(&lines)
 }
 
-fn data_root(flag: Option<&str>, hooks: &Hooks) -> Result<PathBuf, CliError> {
+pub(super) fn data_root(flag: Option<&str>, hooks: &Hooks) -> Result<PathBuf, CliError> {
     match flag {
         Some(root) => std::path::absolute(root).map_err(|err| plain(format!("--data-root: {err}"))),
         None => (hooks.configured_data_root)().map_err(plain),
     }
-}
-
-/// Replaces the daemon's binary on this host, or finalizes an upgrade.
-pub(crate) fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
-    let file = match (&args.file, args.finalize) {
-        (Some(file), false) => file,
-        (None, true) => return finalize_upgrade(ctx),
-        (Some(_), true) | (None, false) => {
-            return Err(plain(
-                "\"skep upgrade\" requires either FILE or --finalize: run 'skep upgrade FILE' on \
-                 each node, then 'skep upgrade --finalize' on one manager",
-            ));
-        }
-    };
-    // The configuration file may have changed since the daemon started.
-    let running = || {
-        let info: Info = ctx.client.get_within("/info", INFO_TIMEOUT_SECS).ok()?;
-        Some(info.docker_root_dir).filter(|root| !root.is_empty())
-    };
-    let root = data_root(args.data_root.clone().or_else(running).as_deref(), hooks)?;
-    let summary = (hooks.upgrade)(Path::new(file), &root).map_err(plain)?;
-    ctx.print_line(&summary)
-}
-
-/// Ends the rollback window of the cluster.
-fn finalize_upgrade(ctx: &mut Context) -> Result<(), CliError> {
-    // A daemon at level 1 reports no level and does not have the route.
-    if ctx.client.get::<Swarm>("/swarm")?.feature_level == 0 {
-        return Err(plain("this node's daemon is an older release: run 'skep upgrade FILE' first"));
-    }
-    ctx.client.post_empty("/swarm/finalize-upgrade")?;
-    let level = ctx.client.get::<Swarm>("/swarm")?.feature_level;
-    ctx.print_line(&format!(
-        "The swarm is at feature level {level}. Its managers can no longer roll back."
-    ))
 }
 
 /// Leaves the swarm and removes skep from this machine.

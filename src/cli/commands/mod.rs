@@ -30,6 +30,7 @@ pub mod system;
 pub(super) mod takeover;
 pub mod tasks;
 pub mod unlock;
+pub(super) mod upgrade;
 pub mod volume;
 mod volume_archive;
 mod volume_move;

@@ -1,7 +1,7 @@
 //! The daemon's configuration: its flags combined with `daemon.json`, which has Docker's key names.
 //!
-//! A flag overrides the file, and the file overrides the environment. The file is read once, at
-//! startup. skep never writes it.
+//! A flag overrides the file, and the file overrides the environment. The file is read at
+//! startup, and again for `cluster-upgrade`. skep never writes it.
 
 mod docker_keys;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -44,6 +44,7 @@ pub struct Config {
     pub has_settings: bool,
     /// One message for each key that has no effect.
     pub warnings: Vec<String>,
+    pub(crate) allows_cluster_upgrade: bool,
     pub(crate) log_level: Option<LevelFilter>,
     /// The file's `proxies`, by the names of the equivalent environment variables.
     proxy_variables: Vec<(&'static str, String)>,
@@ -54,6 +55,12 @@ pub struct Config {
 pub fn file_from_environment() -> Option<PathBuf> {
     let path = std::env::var_os(FILE_VARIABLE)?;
     std::path::absolute(path).ok()
+}
+
+/// The flags after `daemon` in a command line.
+#[must_use]
+pub fn daemon_flags(args: &[String]) -> &[String] {
+    args.iter().position(|arg| arg == "daemon").map_or(&[], |index| &args[index + 1..])
 }
 
 impl Config {
@@ -86,6 +93,7 @@ impl Config {
             file: None,
             has_settings: false,
             warnings: Vec::new(),
+            allows_cluster_upgrade: true,
             log_level: None,
             proxy_variables: Vec::new(),
         }

@@ -11,7 +11,8 @@ use crate::daemon::options;
 use crate::host::images::ProxyConfig;
 
 /// The keys that skep applies, and the flags that override them.
-const KEYS: [(&str, Option<&str>); 12] = [
+const KEYS: [(&str, Option<&str>); 13] = [
+    ("cluster-upgrade", None),
     ("data-root", Some("--data-root")),
     ("debug", None),
     ("insecure-registries", Some("--insecure-registry")),
@@ -73,6 +74,7 @@ impl Setting<'_> {
     fn set(&self, config: &mut Config) -> Result<(), Problem> {
         let options = &mut config.options;
         match self.key {
+            "cluster-upgrade" => config.allows_cluster_upgrade = self.boolean()?,
             "data-root" => options.data_root = self.data_root()?,
             "debug" if self.boolean()? => config.log_level = Some(LevelFilter::Debug),
             "insecure-registries" => {

@@ -12,6 +12,7 @@ pub mod membership;
 pub mod node;
 mod reads;
 mod takeover;
+pub mod upgrade;
 pub mod volumes;
 
 use self::cluster::Cluster;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::diagnosis::Diagnosis;
 use super::images::Images;
+use super::upgrade::Upgrader;
 use crate::base::error_chain;
 use crate::daemon::error::RequestError;
 use crate::daemon::event_log::EventLog;
@@ -43,6 +44,9 @@ pub trait LocalNode {
 
     /// Diagnoses this node for a manager. `None` if the engine has no host.
     fn diagnosis(&self) -> Option<Diagnosis<'_>>;
+
+    /// Upgrades this node for a manager. `None` if the engine has no host.
+    fn upgrader(&self) -> Option<Upgrader<'_>>;
 
     /// The local state of this node's worker and manager, for metrics.
     ///
@@ -115,6 +119,10 @@ impl LocalNode for Handle {
 
     fn diagnosis(&self) -> Option<Diagnosis<'_>> {
         Some(Diagnosis(self))
+    }
+
+    fn upgrader(&self) -> Option<Upgrader<'_>> {
+        Some(Upgrader(self))
     }
 
     fn status(&self) -> Result<NodeStatus, RequestError> {

@@ -56,7 +56,11 @@ impl EventLoop {
             Request::Status { reply_tx } => {
                 let states = self.node.session().node_states();
                 let manager = self.node.manager().map(|it| ManagerStatus::new(it, states));
-                reply(&reply_tx, Ok(NodeStatus::new(worker, manager)));
+                let has_session = self.node.is_leader() || self.node.session().leader().is_some();
+                reply(
+                    &reply_tx,
+                    Ok(NodeStatus { has_session, ..NodeStatus::new(worker, manager) }),
+                );
             }
             Request::ProxyStatus { reply_tx } => reply(&reply_tx, Ok(ProxyStatus::new(worker))),
             Request::ProbeTargets { reply_tx } => reply(&reply_tx, Ok(self.probe_targets())),

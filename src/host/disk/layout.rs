@@ -11,6 +11,7 @@
 //!           sealed/    encrypted secrets, configs and registry credentials; absent with autolock
 //!           images/    image records, blobs, unpacked layers
 //!           volumes/   named volumes, and the staging copies of volume moves
+//!           upgrade/   a release that `upgrade --cluster` has staged
 //! EXEC_ROOT/           sockets, network namespaces, mounts, runc's state, the shims' lease
 //! ```
 

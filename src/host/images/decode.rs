@@ -7,19 +7,19 @@ use ring::digest::{Context, SHA256};
 use crate::model::image::digest::Digest;
 
 /// A reader that hashes and counts the bytes read through it.
-pub(super) struct HashingReader<R> {
+pub(in crate::host) struct HashingReader<R> {
     inner: R,
     context: Context,
     bytes: u64,
 }
 
 impl<R: Read> HashingReader<R> {
-    pub(super) fn new(inner: R) -> Self {
+    pub(in crate::host) fn new(inner: R) -> Self {
         Self { inner, context: Context::new(&SHA256), bytes: 0 }
     }
 
     /// The digest and length of the data read.
-    pub(super) fn finish(self) -> (Digest, u64) {
+    pub(in crate::host) fn finish(self) -> (Digest, u64) {
         (finish(self.context), self.bytes)
     }
 }

@@ -22,7 +22,7 @@ mod active_pulls;
 mod auth;
 mod blobs;
 mod compare;
-mod decode;
+pub(in crate::host) mod decode;
 mod distribution;
 mod document_cache;
 mod documents;

@@ -57,6 +57,9 @@ pub enum InstalledError {
         #[source]
         source: io::Error,
     },
+    /// The daemon runs, but is not connected to its swarm.
+    #[error("{0}")]
+    Disconnected(String),
     #[error(transparent)]
     Systemd(#[from] SystemdError),
     #[error(transparent)]
@@ -80,6 +83,7 @@ pub struct RunningDaemon {
     pub program: PathBuf,
     /// Command-line arguments: `daemon` and its flags.
     pub args: Vec<String>,
+    data_root: PathBuf,
     exec_root: PathBuf,
     starter: Starter,
 }
@@ -97,7 +101,7 @@ impl RunningDaemon {
         let started_at = Instant::now();
         loop {
             let Some(pid) = lock::holder_of(data_root) else { return Ok(None) };
-            let found = Self::inspect(pid, &exec_root);
+            let found = Self::inspect(pid, data_root, &exec_root);
             // An exiting daemon holds its lock slightly longer than its `/proc` entries stay
             // readable.
             let is_exiting = match &found {
@@ -114,7 +118,11 @@ impl RunningDaemon {
         }
     }
 
-    fn inspect(pid: u32, exec_root: impl Fn(&[String]) -> PathBuf) -> Result<Self, InstalledError> {
+    fn inspect(
+        pid: u32,
+        data_root: &Path,
+        exec_root: impl Fn(&[String]) -> PathBuf,
+    ) -> Result<Self, InstalledError> {
         let inspect_error = |source| InstalledError::Inspect { pid, source };
         let program = program_of(pid).map_err(inspect_error)?;
         let args = args_of(pid).map_err(inspect_error)?;
@@ -124,31 +132,26 @@ impl RunningDaemon {
             None if logs_to(pid, &exec_root.join(start::LOG)) => Starter::Detached,
             None => return Err(InstalledError::Unmanaged { pid }),
         };
-        Ok(Self { pid, program: strip_deleted_suffix(program), args, exec_root, starter })
+        let (program, data_root) = (strip_deleted_suffix(program), data_root.to_owned());
+        Ok(Self { pid, program, args, data_root, exec_root, starter })
     }
 
-    /// Stops the daemon, starts the binary at the same path (which may have been replaced) and
-    /// waits until it is ready.
+    /// Stops the daemon or its successor, starts the binary at the same path (which may have been
+    /// replaced) and waits until it is ready.
     pub(crate) fn restart(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::restart(unit)?),
             Starter::Detached => {
-                terminate(self.pid, STOP_TIMEOUT)?;
-                let started = self.start();
+                if let Some(pid) = lock::holder_of(&self.data_root) {
+                    terminate(pid, STOP_TIMEOUT)?;
+                }
+                let started = start::detach(&self.program, &self.args, &self.exec_root);
                 // Stop a daemon that never became ready, so that it does not block the next start.
-                if let Err(InstalledError::Start(StartError::NotReady { pid, .. })) = &started {
+                if let Err(StartError::NotReady { pid, .. }) = &started {
                     terminate(*pid, STOP_TIMEOUT)?;
                 }
-                started
+                Ok(started?)
             }
-        }
-    }
-
-    /// Starts the daemon after it has exited or failed to become ready.
-    pub(crate) fn start(&self) -> Result<(), InstalledError> {
-        match &self.starter {
-            Starter::Unit(unit) => Ok(systemd::restart(unit)?),
-            Starter::Detached => Ok(start::detach(&self.program, &self.args, &self.exec_root)?),
         }
     }
 
@@ -180,6 +183,14 @@ pub fn is_packaged(program: &Path) -> bool {
     Command::new("dpkg-query").args(["--listfiles", "skep"]).output().is_ok_and(|output| {
         String::from_utf8_lossy(&output.stdout).lines().any(|file| Path::new(file) == program)
     })
+}
+
+/// The version of the Debian package that contains `program`. If dpkg has not completed the
+/// installation, its status follows.
+pub(crate) fn package_version(program: &Path) -> Option<String> {
+    let query = ["--show", "--showformat=${Version} ${db:Status-Status}", "skep"];
+    let output = is_packaged(program).then(|| Command::new("dpkg-query").args(query).output())?;
+    Some(String::from_utf8_lossy(&output.ok()?.stdout).trim_end_matches(" installed").to_owned())
 }
 
 /// Whether a running daemon uses this binary, or a systemd unit may start it.

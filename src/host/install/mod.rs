@@ -3,6 +3,7 @@
 pub mod installed;
 pub mod notify;
 pub mod prerequisites;
+pub mod staging;
 pub mod start;
 pub mod stored_level;
 pub mod systemd;

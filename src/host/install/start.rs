@@ -155,25 +155,30 @@ pub(in crate::host) fn detach(
     let log_offset = file.metadata().map_err(failed("examine", &log))?.len();
     let copy = file.try_clone().map_err(failed("open", &log))?;
     let (socket, name) = bind_notify_socket().map_err(StartError::NotifySocket)?;
-    let mut daemon = Command::new(exe);
-    daemon.args(args).current_dir("/").stdin(Stdio::null()).stdout(copy).stderr(file);
+    let mut daemon = detached_command(exe);
+    daemon.args(args).env("NOTIFY_SOCKET", name).stdin(Stdio::null()).stdout(copy).stderr(file);
+    let spawn = |source| StartError::Spawn { exe: exe.to_owned(), source };
+    let child = daemon.spawn().map_err(spawn)?;
+    wait_until_ready(child, &socket, &log, log_offset)
+}
+
+/// A command that runs in a session of its own, with the limits of a daemon.
+pub(super) fn detached_command(exe: &Path) -> Command {
+    let mut command = Command::new(exe);
+    command.current_dir("/").env_remove(PASSPHRASE_VARIABLE);
     for variable in notify::VARIABLES {
-        daemon.env_remove(variable);
+        command.env_remove(variable);
     }
-    daemon.env_remove(PASSPHRASE_VARIABLE);
-    daemon.env("NOTIFY_SOCKET", name);
     // SAFETY: between fork and exec there are only system calls here, and nothing is allocated.
     unsafe {
-        daemon.pre_exec(|| {
+        command.pre_exec(|| {
             set_limits();
-            // An upgrade blocks signals, and the child would inherit the mask.
+            // The daemon and an upgrade block signals, and the child would inherit the mask.
             SigSet::empty().thread_set_mask()?;
             nix::unistd::setsid().map(|_| ()).map_err(io::Error::from)
         });
     }
-    let spawn = |source| StartError::Spawn { exe: exe.to_owned(), source };
-    let child = daemon.spawn().map_err(spawn)?;
-    wait_until_ready(child, &socket, &log, log_offset)
+    command
 }
 
 /// Applies the limits of `skep.service` as far as permitted. Containers inherit them, so they must
@@ -255,7 +260,7 @@ fn is_timeout(error: &io::Error) -> bool {
 }
 
 /// What this start has written to the log, or the end of it.
-fn tail(log: &Path, log_offset: u64) -> String {
+pub(super) fn tail(log: &Path, log_offset: u64) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(log)?;
         let len = file.metadata()?.len();

@@ -13,6 +13,7 @@ use crate::base::error_chain;
 use crate::base::io_error;
 use crate::host::disk::lock;
 use crate::host::install::installed::{self, InstalledError, RunningDaemon};
+use crate::host::install::staging;
 use crate::host::install::start;
 use crate::host::install::systemd;
 use crate::host::install::systemd::SystemdError;
@@ -26,9 +27,9 @@ use crate::host::os::tree::remove_tree;
 const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
-const DATA_ROOT_ENTRIES: [&str; 8] =
-    ["containers", "images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
-const EXEC_ROOT_ENTRIES: [&str; 25] = [
+const DATA_ROOT_ENTRIES: [&str; 9] =
+    ["containers", "images", "node", "raft", "sealed", "tasks", staging::DIR, "volumes", LOCK];
+const EXEC_ROOT_ENTRIES: [&str; 26] = [
     "all.sock",
     "allro.sock",
     "api.sock",
@@ -53,6 +54,7 @@ const EXEC_ROOT_ENTRIES: [&str; 25] = [
     "skep.sock",
     "task.sock",
     "tasks",
+    staging::LOG,
     "volumes",
 ];
 

@@ -21,6 +21,7 @@ use crate::host::install::installed::{InstalledError, RunningDaemon};
 use crate::host::install::systemd;
 use crate::host::os::child::{self, ChildError};
 use crate::model::encoding::schema::BASE_LEVEL;
+use crate::model::engine::upgrade;
 
 /// Tells the unit, which hardcodes this path, that an upgrade is in progress. Does not survive a
 /// reboot. The upgrading process holds a lock on it.
@@ -74,6 +75,9 @@ pub enum UpgradeError {
     /// The binary does not accept the daemon's configuration file.
     #[error("skep {version} cannot use the configuration file, so nothing was changed: {reason}")]
     Config { version: String, reason: String },
+    /// The binary could not report the result of a manager's upgrade.
+    #[error("skep {0} is too old for --cluster: run its install.sh on each node")]
+    NoClusterUpgrade(String),
     /// Signals could not be blocked for the critical section.
     #[error("cannot block signals")]
     Signals(#[source] io::Error),
@@ -102,23 +106,54 @@ pub struct Upgraded {
     pub new: String,
 }
 
-/// Replaces `program` with `file` and restarts the daemon if it is running. `config_args` are the
-/// daemon's arguments if its configuration file has settings.
+/// What a new binary must do to be accepted.
+#[derive(Clone, Copy, Default)]
+pub struct Requirements<'a> {
+    /// The feature level of the node's data.
+    pub data_level: u32,
+    /// The daemon's arguments, if its configuration file has settings.
+    pub config_args: Option<&'a [String]>,
+    /// Waits until a restarted daemon has rejoined its swarm, if a manager upgrades this node.
+    pub rejoin: Option<&'a dyn Fn() -> Result<(), String>>,
+}
+
+impl_debug!(Requirements<'_> { data_level, .. });
+
+/// Makes the checks of [`upgrade`] without replacing `program`.
 ///
 /// # Errors
-/// If `file` is not a skep binary for this host, does not support `data_level` or the configuration
-/// file, or does not become ready.
+/// If [`upgrade`] would reject `file`.
+pub fn check(
+    file: &Path,
+    program: &Path,
+    required: Requirements<'_>,
+) -> Result<Upgraded, UpgradeError> {
+    let _marker = systemd::is_booted().then(UpgradeMarker::set).transpose()?;
+    let staged = with_suffix(program, NEW_SUFFIX);
+    let versions = prepare(file, program, &staged, required);
+    remove(&staged).and(versions)
+}
+
+/// Replaces `program` with `file` and restarts the daemon if it is running.
+///
+/// # Errors
+/// If `file` is not a skep binary for this host, does not meet the requirements, or does not become
+/// ready.
 pub fn upgrade(
     file: &Path,
     program: &Path,
     daemon: Option<&RunningDaemon>,
-    data_level: u32,
-    config_args: Option<&[String]>,
+    required: Requirements<'_>,
 ) -> Result<Upgraded, UpgradeError> {
     let (staged, old) = (with_suffix(program, NEW_SUFFIX), with_suffix(program, OLD_SUFFIX));
     // Set even if no daemon is running, because systemd may start one at any time.
     let _marker = systemd::is_booted().then(UpgradeMarker::set).transpose()?;
-    let (new, old_version) = match prepare(file, program, &staged, &old, data_level, config_args) {
+    let prepared = prepare(file, program, &staged, required).and_then(|versions| {
+        remove(&old)?;
+        fs::hard_link(program, &old).map_err(failed("back up", program))?;
+        Ok(versions)
+    });
+    let Upgraded { new, old: old_version } = match prepared {
         Ok(versions) => versions,
         Err(error) => {
             // Free the disk space, but return the original error.
@@ -130,10 +165,17 @@ pub fn upgrade(
     };
     block_termination_signals()?;
     rename_durably(&staged, program)?;
-    if let Some(Err(source)) = daemon.map(RunningDaemon::restart) {
+    let restart = || {
+        daemon.map_or(Ok(()), RunningDaemon::restart)?;
+        required.rejoin.map_or(Ok(()), |rejoin| rejoin().map_err(InstalledError::Disconnected))
+    };
+    if let Err(source) = restart() {
         rename_durably(&old, program)?;
-        return Err(match daemon.map_or(Ok(()), RunningDaemon::start) {
-            Ok(()) => UpgradeError::RolledBack { new, old: old_version, source },
+        return Err(match restart() {
+            // If neither release can rejoin, the network is the likely cause.
+            Ok(()) | Err(InstalledError::Disconnected(_)) => {
+                UpgradeError::RolledBack { new, old: old_version, source }
+            }
             Err(source) => UpgradeError::RollbackFailed { new, old: old_version, source },
         });
     }
@@ -188,28 +230,27 @@ impl Drop for UpgradeMarker {
     }
 }
 
-/// Copies the new binary to `staged` and hard-links the current one to `old`. Returns the new and
-/// old versions.
+/// Copies the new binary to `staged` and checks it.
 fn prepare(
     file: &Path,
     program: &Path,
     staged: &Path,
-    old: &Path,
-    needed: u32,
-    config_args: Option<&[String]>,
-) -> Result<(String, String), UpgradeError> {
+    required: Requirements<'_>,
+) -> Result<Upgraded, UpgradeError> {
+    let Requirements { data_level: needed, config_args, rejoin } = required;
     copy(file, staged)?;
-    let versions = (version(staged, file)?, version(program, program)?);
+    let (new, old) = (version(staged, file)?, version(program, program)?);
     let supported = supported_level(staged);
     if supported < needed {
-        return Err(UpgradeError::TooOld { version: versions.0, supported, needed });
+        return Err(UpgradeError::TooOld { version: new, supported, needed });
+    }
+    if rejoin.is_some() && supported < upgrade::LEVEL {
+        return Err(UpgradeError::NoClusterUpgrade(new));
     }
     if let Some(Err(reason)) = config_args.map(|args| validate_config(staged, supported, args)) {
-        return Err(UpgradeError::Config { version: versions.0, reason });
+        return Err(UpgradeError::Config { version: new, reason });
     }
-    remove(old)?;
-    fs::hard_link(program, old).map_err(failed("back up", program))?;
-    Ok(versions)
+    Ok(Upgraded { old, new })
 }
 
 /// Lets a binary of feature level `level` check the configuration of a daemon with these arguments.
@@ -312,7 +353,7 @@ mod tests {
     /// Retries on ETXTBSY, which occurs if another test forks while the file is open for writing.
     fn upgrade_with_retry(file: &Path, program: &Path) -> Result<Upgraded, UpgradeError> {
         loop {
-            match upgrade(file, program, None, BASE_LEVEL, None) {
+            match upgrade(file, program, None, Requirements::default()) {
                 Err(error) if error.to_string().contains("Text file busy") => {}
                 done => return done,
             }

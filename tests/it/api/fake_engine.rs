@@ -16,6 +16,7 @@ use skep::daemon::engine::diagnosis::Diagnosis;
 use skep::daemon::engine::images::Images;
 use skep::daemon::engine::membership::{Membership, NodeAddresses};
 use skep::daemon::engine::node::LocalNode;
+use skep::daemon::engine::upgrade::Upgrader;
 use skep::daemon::engine::volumes::{VolumeData, Volumes};
 use skep::daemon::error::RequestError;
 use skep::daemon::event_log::EventLog;
@@ -286,6 +287,10 @@ impl LocalNode for FakeEngine {
 
     fn images(&self) -> Images<'_> {
         Images::unused(&self.images)
+    }
+
+    fn upgrader(&self) -> Option<Upgrader<'_>> {
+        None
     }
 
     fn diagnosis(&self) -> Option<Diagnosis<'_>> {

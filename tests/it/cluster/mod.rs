@@ -61,6 +61,7 @@ mod standby_hint;
 mod traffic;
 mod transient_faults;
 mod unreadable_records;
+mod upgrade;
 mod volume_archives;
 mod volume_moves;
 mod volumes;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use super::volume_moves::{file, run};
-use super::{Cluster, address};
+use super::{Cluster, address, upgrade};
 use crate::backup::{path_in, with_passphrase};
 use crate::node::{Node, run_checked};
 
@@ -309,4 +309,27 @@ fn join_fails_until_the_manager_advertises_a_reachable_address() {
     let restore = with_passphrase(manager, &["restore", &file]);
     let output = manager.skep(&restore.each_ref().map(String::as_str));
     assert!(output.err.contains(&format!("advertises the new address {private}")), "{output:?}");
+}
+
+#[test]
+fn a_worker_behind_nat_is_upgraded_from_the_manager() {
+    let mut cluster = Cluster::new(1);
+    let mut home = Home::new(&cluster, 1, 1);
+    cluster.nodes.iter_mut().chain(&mut home.nodes).for_each(upgrade::install);
+    let (manager, worker) = (&cluster.nodes[0], &home.nodes[0]);
+    manager.ok(&["init", "--advertise-addr", &address(0)]);
+    worker.load_busybox("busybox:test");
+    manager.ok(&["network", "create", "back"]);
+    create(manager, "home", &join(manager, worker), 8001);
+    create(manager, "cloud", &cluster.id(0), 8002);
+    let tasks = || ["home", "cloud"].map(|name| task_id(manager, name));
+    let (before, folder) = (tasks(), upgrade::release(manager));
+    // The archive is smaller, so the command prefers it.
+    let pack = "name=$(echo skep-*); tar -czf $name.tar.gz --transform 's,$,/skep,' $name && \
+                sha256sum skep-* >SHA256SUMS";
+    run_checked(Command::new("sh").args(["-c", pack]).current_dir(&folder));
+    let output = upgrade::upgrade_under_load(manager, &folder, &[(manager, 8001), (worker, 8002)]);
+    assert!(output.contains(".tar.gz"), "{output}");
+    assert_eq!(([manager, worker].map(upgrade::is_upgraded), tasks()), ([true; 2], before));
+    [manager, worker].into_iter().for_each(upgrade::stop);
 }

@@ -118,6 +118,36 @@ case_package() {
   assert_removed
 }
 
+# `upgrade --cluster` on a packaged manager with autolock.
+case_cluster() {
+  quietly sh v1/install.sh v1 init --advertise-addr 127.0.0.1 --autolock
+  create_web
+  download v2/skep-*.tar.gz
+  fails_with "download skep-2.0.0-$(uname -m).deb into" skep upgrade --cluster downloads
+  fails_with 'No node was changed' skep upgrade --cluster broken
+  fails_with 'rolled back' skep upgrade --cluster unstartable
+  assert_runs v1
+  prints 1.0.0 dpkg-query --show skep
+
+  printf '%s\n' 'pre-invoke=false' >/etc/dpkg/dpkg.cfg.d/fail
+  fails_with 'dpkg could not install its package' skep upgrade --cluster v2
+  rm /etc/dpkg/dpkg.cfg.d/fail
+  # Automatic updates hold this lock.
+  python3 -c 'import fcntl, time; f = open("/var/lib/dpkg/lock-frontend", "w"); fcntl.lockf(f, fcntl.LOCK_EX); time.sleep(20)' &
+  prints '(1 of 1)' skep upgrade --cluster v2
+  assert_runs v2
+  prints 2.0.0 dpkg-query --show skep
+  prints 'already runs 2.0.0' skep upgrade --cluster v2
+  # dpkg has replaced the file of the running daemon.
+  quietly timeout 60 skep service create --name second --init skep/hello
+  quietly skep service scale second=0
+  quietly skep upgrade --cluster v1
+  assert_runs v1
+  skep uninstall --force >/dev/null
+  dpkg --remove skep >/dev/null
+  assert_removed
+}
+
 # select_on MACHINE ELF_CLASS DPKG_ARCHITECTURE: a dry run on a simulated machine.
 select_on() {
   mkdir -p fake
@@ -334,15 +364,6 @@ assert_supervised() {
   answers 80
 }
 
-# Adds the release `unstartable`, which passes the checks of `skep upgrade` but whose daemon exits.
-build_unstartable_release() {
-  local file
-  file=skep-4.0.0-$(uname -m)
-  mkdir unstartable
-  printf '%s\n' '#!/bin/sh' '[ "$*" != daemon ] || exit 1' "exec $PWD/v1/skep-1.0.0-$(uname -m) \"\$@\"" >"unstartable/$file"
-  (cd unstartable && sha256sum "$file" >SHA256SUMS)
-}
-
 check_openrc_start_and_stop() {
   local pid
   # The service replaces the detached daemon of `skep init`, and does not inherit the caller's limits.
@@ -386,10 +407,10 @@ check_openrc_upgrade() {
   assert_supervised v2
   fails_with 'is not a skep binary' sh v2/install.sh broken
   assert_supervised v2
-  build_unstartable_release
   fails_with 'restored the previous binary' sh v2/install.sh unstartable
   assert_supervised v2
   fails_with 'stop it there first' skep upgrade v1/skep-*-"$(uname -m)"
+  fails_with 'runs under OpenRC' skep upgrade --cluster v1
   fails_with 'stop it there first' skep uninstall --force
   assert_supervised v2
 }

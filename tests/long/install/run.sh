@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests each installation method through to a service that answers.
-#   usage: sudo tests/long/install/run.sh [CASE…]     CASE is one of: package script download openrc cargo cargo-locked (default: all)
+#   usage: sudo tests/long/install/run.sh [CASE…]     CASE is one of: package cluster script download openrc cargo cargo-locked (default: all)
 #
 # The cargo cases build the last commit in target/install. The others use the binary in SKEP (default: the
 # debug build). Each case runs in a disposable copy of this machine (tests/lib/sandbox.sh).
@@ -13,7 +13,7 @@ cd "$top"
 # package BINARY VERSION FOLDER
 package() { cross/package.sh "$1" LICENSE "$2" "$(uname -m)" "$3"; }
 
-# Builds three releases: two that work and differ, and one whose daemon does not start.
+# Builds two releases that work and differ, one that is not skep, and one whose daemon exits.
 build_releases() {
   [ ! -d "$files/v1" ] || return 0
   [ -n "${SKEP:-}" ] || cargo build --quiet
@@ -22,6 +22,9 @@ build_releases() {
   echo >>"$work/skep"
   package "$work/skep" 2.0.0 "$files/v2"
   package /bin/false 3.0.0 "$files/broken"
+  printf '%s\n' '#!/bin/sh' 'case $* in *--validate) ;; daemon*) exit 1 ;; esac' \
+    "exec /tmp/files/v1/skep-1.0.0-$(uname -m) \"\$@\"" >"$work/unstartable"
+  package "$work/unstartable" 4.0.0 "$files/unstartable"
   (umask 077 && sleep 1 && package /bin/false 3.0.0 "$work/again")
   diff -r "$files/broken" "$work/again" || die "packaging is not reproducible"
   for target in x86_64 aarch64 armv7 armv6; do cross/package.sh /bin/false LICENSE 1.0.0 "$target" "$files/all"; done
@@ -44,7 +47,7 @@ cargo_install() {
   strip -o "$files/skep" "$work/cargo/bin/skep"
 }
 
-[ $# -gt 0 ] || set -- package script download openrc cargo cargo-locked
+[ $# -gt 0 ] || set -- package cluster script download openrc cargo cargo-locked
 need_root tests/long/install/run.sh
 need_rust
 need_packages git:git strip:binutils ip:iproute2 nft:nftables runc:runc curl:curl pgrep:procps \
@@ -56,14 +59,14 @@ cp -r tests/long/install "$files"
 
 for case; do
   case $case in
-  package | script | download) build_releases ;;
+  package | cluster | script | download) build_releases ;;
   openrc)
     build_releases
     download_openrc
     ;;
   cargo) cargo_install ;;
   cargo-locked) cargo_install --locked ;;
-  *) die "unknown case '$case': use package, script, download, openrc, cargo or cargo-locked" ;;
+  *) die "unknown case '$case': use package, cluster, script, download, openrc, cargo or cargo-locked" ;;
   esac
   tests/lib/sandbox.sh "$files" cases.sh "${case%-locked}"
   echo "install $case: passed"

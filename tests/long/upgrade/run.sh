@@ -11,7 +11,7 @@ set -euo pipefail
 # Releases 0.1.0, 0.6.0 and 0.7.0.
 [ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa
 
-need_packages git:git nginx:nginx-light
+need_packages git:git strip:binutils nginx:nginx-light
 need_skep debug
 
 # Builds the tree in a directory and prints the path of its binary.
@@ -274,9 +274,30 @@ enable_features_after_level_1() {
   wait_for "the old worker to be named" prints "upgrade skep on pi$worker" on 1 service ps --no-trunc new
 }
 
+start_load() {
+  local n
+  clients=()
+  state >"$swarm_dir/state"
+  for n in "${nodes[@]}"; do
+    generate_load "$n" >"$swarm_dir/responses.$n" &
+    clients+=($!)
+  done
+}
+
+stop_load() {
+  local n
+  touch "$swarm_dir/stop"
+  wait "${clients[@]}"
+  assert_undisturbed
+  for n in "${nodes[@]}"; do
+    [ "$(wc -l <"$swarm_dir/responses.$n")" -ge 100 ] || die "pi$n received almost no load"
+  done
+  say "$(cat "$swarm_dir"/responses.* | wc -l) requests, none failed"
+}
+
 # usage: rolling_upgrade AUTOLOCK ROLE…     Node 1 is a manager, and the last node the only worker.
 rolling_upgrade() {
-  local n clients=() reversed
+  local reversed
   say "== autolock $1: manager ${*:2}"
   start_nodes $# "$OLD"
   worker=$# managers=("${nodes[@]:0:$#-1}") unlock_key=
@@ -288,12 +309,7 @@ rolling_upgrade() {
   fi
   deploy >/dev/null
   force_snapshot
-  state >"$swarm_dir/state"
-  for n in "${nodes[@]}"; do
-    generate_load "$n" >"$swarm_dir/responses.$n" &
-    clients+=($!)
-  done
-
+  start_load
   switch_to "$NEW" "${nodes[@]}"
   assert_volume_claimed
   force_snapshot
@@ -302,14 +318,39 @@ rolling_upgrade() {
   switch_to "$OLD" "${reversed[@]}"
   finalize_upgrade
   assert_volume_claimed
+  stop_load
+}
 
-  touch "$swarm_dir/stop"
-  wait "${clients[@]}"
-  assert_undisturbed
-  for n in "${nodes[@]}"; do
-    [ "$(wc -l <"$swarm_dir/responses.$n")" -ge 100 ] || die "pi$n received almost no load"
+# Packages a binary, with one more line to change its digest.   usage: make_release BINARY VERSION
+make_release() {
+  strip -o "$swarm_dir/binary" "$1"
+  echo "$2" >>"$swarm_dir/binary"
+  cross/package.sh "$swarm_dir/binary" LICENSE "$2" "$(uname -m)" "$swarm_dir/$2"
+}
+
+# `upgrade --cluster` names the nodes whose release is too old for it, and upgrades the others.
+cluster_upgrade() {
+  local n folder
+  say "== upgrade --cluster"
+  start_nodes 4 "$OLD"
+  managers=(1 2 3) folder=$swarm_dir/9.0.0
+  make_release "$NEW" 9.0.0
+  make_release "$OLD" 0.0.1
+  swarm_init manager manager worker
+  deploy >/dev/null
+  start_load
+  SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock assert_refused "too old for --cluster" "$NEW" upgrade --cluster "$folder"
+  for n in "${managers[@]}"; do
+    switch_node "$n" "$NEW"
+    swarm_ready 4
   done
-  say "$(cat "$swarm_dir"/responses.* | wc -l) requests, none failed"
+  assert_refused "run its install.sh on each node" on 1 upgrade --cluster "$swarm_dir/0.0.1"
+  assert_refused "pi4: skipped, because its release is too old" on 1 upgrade --cluster "$folder"
+  switch_node 4 "$NEW"
+  swarm_ready 4
+  with_open_connection 4 on 2 upgrade --cluster "$folder"
+  for n in "${nodes[@]}"; do cmp "$folder"/skep-*-"$(uname -m)" "/proc/$(daemon_pid "$n")/exe"; done
+  stop_load
 }
 
 # An older leader does not know of image volumes, and starts the new task before it stops the old.
@@ -484,6 +525,7 @@ for release in "$@"; do
   # Release 0.1.0 lacks this option.
   old_level=$("$OLD" --feature-level 2>/dev/null) || old_level=1
   say "== from ${release%%=*} at feature level $old_level to level $new_level"
+  (cluster_upgrade)
   # Release 0.1.0 has no stacks.
   if [ "$old_level" -ge 6 ]; then (mixed_deploys); fi
   (mixed_interfaces)

@@ -29,6 +29,7 @@ pub mod stream;
 pub mod swarm;
 pub mod system;
 pub mod task;
+pub mod upgrade;
 pub mod usage;
 pub mod volume;
 

@@ -1,0 +1,212 @@
+//! `upgrade --cluster`: stages a release on all nodes, then has one node at a time install it.
+//!
+//! The command stores no state. Each node completes or rolls back its own installation, also
+//! without this command, and the next run leaves out the nodes that have the release.
+
+use std::time::Duration;
+
+use super::release::{Release, ReleaseFile};
+use super::{REJOIN_TIMEOUT, wait_until};
+use crate::base::collections::BTreeSet;
+use crate::cli::args::host::Upgrade;
+use crate::cli::client::{Client, Payload, encode};
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::cli::node_warnings::labels;
+use crate::model::engine::node::Node;
+use crate::model::engine::upgrade::{NodeUpgrade, PATH};
+use crate::model::error_code::ErrorCode;
+
+/// How long the command waits for one node's installation and its rollback.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(420);
+
+/// The remedy for a node that no manager can upgrade.
+const BY_HAND: &str = "copy the folder to that node, and run 'sudo sh install.sh .' in it";
+
+/// A node that needs the release.
+struct Target {
+    name: String,
+    version: String,
+    client: Client,
+    file: ReleaseFile,
+}
+
+#[derive(Default)]
+struct Plan {
+    /// Followers, then the leader, then workers. In this order the leader changes only once.
+    targets: Vec<Target>,
+    /// One line for each node that is left out, with the remedy.
+    skipped: Vec<String>,
+    /// One line for each node whose file is missing or damaged.
+    bad_files: Vec<String>,
+    short_leases: BTreeSet<String>,
+}
+
+pub(super) fn run(folder: &str, args: &Upgrade, ctx: &mut Context) -> Result<(), CliError> {
+    let release = Release::open(folder)?;
+    let plan = plan(&release, ctx)?;
+    let mut result = plan.check(args.force).and_then(|()| stage(&release, &plan.targets, ctx));
+    if result.is_ok() && !args.dry_run {
+        result = install_all(&release, &plan.targets, ctx);
+    }
+    if result.is_err() || args.dry_run {
+        for target in &plan.targets {
+            if target.client.delete(PATH).is_err() {
+                // The node is away or busy. The next upgrade replaces its staged release.
+            }
+        }
+    }
+    for line in &plan.skipped {
+        ctx.print_error(line)?;
+    }
+    match result {
+        Ok(()) if !plan.skipped.is_empty() => Err(CliError::Reported),
+        Ok(()) if args.dry_run => ctx.print_line("All checks passed. Nothing was changed."),
+        Ok(()) => ctx.print_line(&format!("All nodes run skep {}.", release.version)),
+        Err(error) => Err(error),
+    }
+}
+
+fn plan(release: &Release, ctx: &mut Context) -> Result<Plan, CliError> {
+    let mut nodes: Vec<Node> = ctx.client.get("/nodes")?;
+    match ctx.client.get_text(PATH) {
+        Err(error) if error.code() == ErrorCode::UnknownRoute => {
+            return Err(plain(format!(
+                "this manager's release is too old for --cluster: {BY_HAND}"
+            )));
+        }
+        response => response.map(drop)?,
+    }
+    nodes.sort_by_key(|node| {
+        let rank = node.manager_status.as_ref().map_or(2, |manager| u8::from(manager.leader));
+        (rank, node.description.hostname.clone())
+    });
+    let names: Vec<_> =
+        nodes.iter().map(|it| (&*it.description.hostname, &*it.status.addr)).collect();
+    let mut plan = Plan::default();
+    for (node, name) in nodes.iter().zip(labels(&names)) {
+        let client = ctx.client.on_node(&node.id);
+        let state = match fetch_state(&client, node.status.state == "down") {
+            Ok(state) => state,
+            Err(reason) => {
+                plan.skipped.push(format!("{name}: skipped, because {reason}"));
+                continue;
+            }
+        };
+        plan.short_leases.extend(state.short_leases.iter().cloned());
+        if state.is_busy {
+            progress(ctx, &format!("{name}: waiting for an upgrade that is in progress"))?;
+        }
+        let state = if state.is_busy { wait_until_idle(&client) } else { Ok(state) };
+        let state = state.map_err(|error| plain(format!("{name}: {error}")))?;
+        if release.is_installed(&state) {
+            progress(ctx, &format!("{name}: already runs {}", release.version))?;
+        } else if state.refusal.is_empty() {
+            let version = node.description.engine.engine_version.clone();
+            match release.file_for(&state).and_then(|file| release.read(&file).map(|_| file)) {
+                Ok(file) => plan.targets.push(Target { name, version, client, file }),
+                Err(error) => plan.bad_files.push(format!("{name}: {error}")),
+            }
+        } else {
+            plan.skipped.push(format!("{name}: skipped, because {}: {BY_HAND}", state.refusal));
+        }
+    }
+    Ok(plan)
+}
+
+/// The state of a node, or why it is left out.
+fn fetch_state(client: &Client, is_down: bool) -> Result<NodeUpgrade, String> {
+    let remedy = "run this command again when it is back";
+    if is_down {
+        return Err(format!("it is down: {remedy}"));
+    }
+    match client.get(PATH) {
+        Ok(state) => Ok(state),
+        Err(error) if error.code() == ErrorCode::UnknownRoute => {
+            Err(format!("its release is too old for --cluster: {BY_HAND}"))
+        }
+        // An interrupted run may have restarted its daemon just now.
+        Err(_) => wait_until(client, Duration::from_secs(10), |_| true)
+            .map_err(|reason| format!("it did not respond {reason}; {remedy}")),
+    }
+}
+
+impl Plan {
+    fn check(&self, is_forced: bool) -> Result<(), CliError> {
+        if !self.bad_files.is_empty() {
+            return Err(plain(format!("{}\nNo node was changed.", self.bad_files.join("\n"))));
+        }
+        if is_forced || self.short_leases.is_empty() || self.targets.is_empty() {
+            return Ok(());
+        }
+        let services: Vec<&str> = self.short_leases.iter().map(String::as_str).collect();
+        Err(plain(format!(
+            "these services stop after 3 s without a leader, and the restart of a daemon can take \
+             longer: {}\nNo node was changed. Add --force to accept that they may restart.",
+            services.join(", ")
+        )))
+    }
+}
+
+fn stage(release: &Release, targets: &[Target], ctx: &mut Context) -> Result<(), CliError> {
+    for Target { name, client, file, .. } in targets {
+        progress(ctx, &format!("{name}: staging {}", file.name))?;
+        let (digest, binary) = (file.digest, file.binary);
+        let path = format!("{PATH}?file={}&digest={digest}&binary={binary}", encode(&file.name));
+        let bytes = release.read(file)?;
+        let payload = Payload::Tar { reader: &mut &*bytes, source_name: &file.name };
+        client.stream("PUT", &path, payload).map_err(|error| {
+            let reason = reason(error);
+            plain(format!(
+                "{name}: {reason}\nNo node was changed. Fix that, and run this command again."
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+fn install_all(release: &Release, targets: &[Target], ctx: &mut Context) -> Result<(), CliError> {
+    for (index, target) in targets.iter().enumerate() {
+        let Target { name, version, .. } = target;
+        let (new, number, count) = (&release.version, index + 1, targets.len());
+        progress(ctx, &format!("{name}: replacing {version} with {new} ({number} of {count})"))?;
+        install(release, target).map_err(|reason| {
+            plain(format!(
+                "{name}: {reason}\nThe upgrade has stopped after {index} of {count} nodes. To \
+                 continue, run this command again."
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+fn install(release: &Release, Target { client, file, .. }: &Target) -> Result<(), String> {
+    // The previous node may have been the leader.
+    wait_until(client, REJOIN_TIMEOUT, |state| state.is_connected)
+        .map_err(|reason| format!("it did not connect to the leader {reason}"))?;
+    let started = client.post_empty(&format!("{PATH}?binary={}", file.binary));
+    // The daemon may stop before its response arrives, so only the node's state counts.
+    let state = wait_until_idle(client)?;
+    if release.is_installed(&state) {
+        return Ok(());
+    }
+    started.map_err(reason)?;
+    Err(if state.error.is_empty() { "its upgrade was interrupted".to_owned() } else { state.error })
+}
+
+fn wait_until_idle(client: &Client) -> Result<NodeUpgrade, String> {
+    wait_until(client, INSTALL_TIMEOUT, |state| !state.is_busy)
+        .map_err(|reason| format!("it did not report the result of its upgrade {reason}"))
+}
+
+fn reason(error: CliError) -> String {
+    match error {
+        CliError::Daemon { message, .. } => message,
+        error => error.to_string(),
+    }
+}
+
+fn progress(ctx: &mut Context, line: &str) -> Result<(), CliError> {
+    ctx.print_line(line)?;
+    ctx.flush()
+}
