@@ -3,6 +3,11 @@
 //! Only `epoll_wait` blocks, without a timeout when no timer is set, so an idle proxy never wakes
 //! up. Any step that calls into [`Tunnels`] may queue stream events, so the loop delivers those to
 //! [`Tcp`] after each step.
+//!
+//! The loop does not busy-poll. With Redis on another node (`tests/bench/services.sh`), polling
+//! gives one client 1.2 times the requests for 1.6 times the CPU time, but 50 clients only 0.85
+//! times. A message costs each proxy one wake-up and three system calls, which dominate: sending
+//! takes 57% of the time, `epoll_wait` 10%, reading 6%, and skep's own code 25%.
 
 use std::net::SocketAddrV4;
 use std::os::fd::OwnedFd;

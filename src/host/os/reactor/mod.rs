@@ -8,6 +8,9 @@
 //! Everything else still waits in async-io: connecting, accepting, blocked writes, and both of
 //! these on any other thread.
 //!
+//! The remaining CPU time of an idle leader has no hot spot: 45% is in the kernel, mostly sending
+//! heartbeats.
+//!
 //! **Invariant:** a future inside [`block_on`] does not block on a [`Socket`] or [`sleep_until`]
 //! with another `block_on`, because nothing would poll them.
 
@@ -248,7 +251,9 @@ impl<T: AsFd> Socket<T> {
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let reactor = current();
         let mut registration = self.registration.lock();
-        let is_current = |it: &Arc<Reactor>| reactor.as_ref().is_some_and(|r| Arc::ptr_eq(r, it));
+        let is_current = |registered: &Arc<Reactor>| {
+            reactor.as_ref().is_some_and(|r| Arc::ptr_eq(r, registered))
+        };
         self.deregister(registration.take_if(|(it, _)| !is_current(it)));
         let Some(reactor) = reactor else { return self.inner.poll_readable(cx) };
         let (reactor, key) = match &mut *registration {
