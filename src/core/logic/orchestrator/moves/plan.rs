@@ -1,7 +1,14 @@
-//! Decides whether a group can move, and to which node. Errors are messages for the user.
+//! Decides whether a volume or bind source can move, and to which node.
 //!
-//! Moves from one node run one after another. A volume of which each node has its own copy, as with
-//! a global service, cannot move. A standby's node is refused as the target.
+//! The data moves with its [`Group`]: the services that share it, and all their other data. A move
+//! is planned in three steps:
+//!
+//! 1. [`find_source`] finds the node with the current copy.
+//! 2. [`check_source`] checks that the group can leave that node.
+//! 3. [`check_target`] checks the node that the user named, or that [`choose_target`] picked.
+//!
+//! The leader repeats the checks during the move, because services and nodes may change. Errors are
+//! messages for the user, in which "it" is the data that the user asked to move.
 
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
@@ -9,60 +16,83 @@ use crate::logic::data::{Catalog, Group, mounted_names, named_mounts, sample_tas
 use crate::logic::orchestrator::standby;
 use crate::model::local_data::{LABEL_PINNED_NODE, contains};
 use crate::model::node::NodeState;
-use crate::model::service::Service;
+use crate::model::service::{Mount, Service};
 use crate::model::task::Task;
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_copy::BIND_LEVEL;
 use crate::model::volume_move::LEVEL;
 
-/// The node whose copy the services use or would use.
+/// Maximum number of nodes whose rejection [`choose_target`] explains. Further ones are left out.
+const REJECTIONS_MAX: usize = 3;
+
+/// The node whose copy of `name` the services use or would use. `requested` is the node of
+/// `--from`, which the user needs if several nodes have a current copy.
 pub(super) fn find_source(
-    data: &Catalog<'_>,
+    catalog: &Catalog<'_>,
     name: &str,
     requested: Option<NodeId>,
 ) -> Result<NodeId, String> {
-    let claimed: BTreeSet<NodeId> = data.record(name).claims.iter().map(|it| it.node).collect();
-    let nodes = match claimed.is_empty() {
-        true if is_bind(name) => {
-            return Err("no service has claimed it: see 'skep volume ls --binds'".into());
+    let holders = current_holders(catalog, name)?;
+    let hosts = catalog.node_names(&holders);
+    let source = match (requested, &holders[..]) {
+        (Some(node), _) if !holders.contains(&node) => {
+            return Err(format!(
+                "its current data is on {hosts}, not on {}",
+                catalog.node_name(node)
+            ));
         }
-        true => data.copies(name),
-        false => Vec::from_iter(claimed),
+        (Some(node), _) | (None, &[node]) => node,
+        (None, _) => return Err(format!("it exists on {hosts}: choose one with --from")),
     };
-    let names = data.node_names(&nodes);
-    match (requested, &nodes[..]) {
-        (_, []) => Err("no node has a current copy of it: see 'skep volume ls --cluster'".into()),
-        (Some(node), _) if !nodes.contains(&node) => {
-            Err(format!("its current data is on {names}, not on {}", data.node_name(node)))
-        }
-        (Some(node), _) | (None, &[node]) if data.is_remote(node, name) => Err(format!(
+    if catalog.is_remote(source, name) {
+        return Err(format!(
             "volume {name:?} has driver options, so skep does not store its data: attach its \
              device to the other node"
-        )),
-        (Some(node), _) | (None, &[node]) => Ok(node),
-        (None, _) => Err(format!("it exists on {names}: choose one with --from")),
+        ));
     }
+    Ok(source)
+}
+
+/// The nodes on which `name` is claimed, or else those with a copy of the volume. Never empty.
+fn current_holders(catalog: &Catalog<'_>, name: &str) -> Result<Vec<NodeId>, String> {
+    let claimed: BTreeSet<NodeId> =
+        catalog.record(name).claims.iter().map(|claim| claim.node).collect();
+    if !claimed.is_empty() {
+        return Ok(Vec::from_iter(claimed));
+    }
+    if is_bind(name) {
+        return Err("no service has claimed it: see 'skep volume ls --binds'".into());
+    }
+    let copies = catalog.copies(name);
+    if copies.is_empty() {
+        return Err("no node has a current copy of it: see 'skep volume ls --cluster'".into());
+    }
+    Ok(copies)
 }
 
 /// Checks that the group's data is intact, and that all services which use it follow it.
 pub(super) fn check_source(
-    data: &Catalog<'_>,
+    catalog: &Catalog<'_>,
     group: &Group<'_>,
     from: NodeId,
 ) -> Result<(), String> {
     group.check_copyable()?;
-    // The move would give a copy that is not the claimed one a new generation.
-    group.names.iter().find_map(|name| data.problem(name, from)).map_or(Ok(()), Err)?;
-    data.store.services().try_for_each(|service| check_follows(data, group, service, from))
+    // A move raises the copy's generation, so an outdated copy would then count as the newest.
+    if let Some(problem) = group.names.iter().find_map(|name| catalog.problem(name, from)) {
+        return Err(problem);
+    }
+    catalog.store.services().try_for_each(|service| check_follows(catalog, group, service, from))
 }
 
+/// Fails if the service would stay on `from` and lose data that moves away. A global service is an
+/// example: each of its tasks uses the copy of its own node.
 fn check_follows(
-    data: &Catalog<'_>,
+    catalog: &Catalog<'_>,
     group: &Group<'_>,
     service: &Service,
     from: NodeId,
 ) -> Result<(), String> {
-    let (spec, task) = (&service.spec, Task { node: Some(from), ..sample_task(service, 1) });
+    let spec = &service.spec;
     let is_member = group.services().any(|member| member.id == service.id);
     if is_member && spec.labels.get(LABEL_PINNED_NODE) == Some(&from.to_string()) {
         return Err(format!(
@@ -70,12 +100,17 @@ fn check_follows(
             spec.name
         ));
     }
-    let volumes = named_mounts(&spec.task).filter(|it| !it.pins(spec.mode));
-    let binds = spec.task.container.mounts.iter().filter(|it| !it.read_only && !is_member);
-    let mut names =
-        volumes.map(|it| it.name_for(&task)).chain(binds.filter_map(|it| it.host_path()));
+    // The service does not follow these mounts to another node.
+    let task = Task { node: Some(from), ..sample_task(service, 1) };
+    let unpinned_volumes = named_mounts(&spec.task)
+        .filter(|mount| !mount.pins(spec.mode))
+        .map(|mount| mount.name_for(&task));
+    let mounts = spec.task.container.mounts.iter();
+    let binds_of_non_member =
+        mounts.filter(|mount| !is_member && !mount.read_only).filter_map(Mount::host_path);
+    let mut names = unpinned_volumes.chain(binds_of_non_member);
     let is_moved = |name: &String| group.names.iter().any(|moved| contains(moved, name));
-    match names.find(|name| is_moved(name) && uses_copy(data, service, name, from)) {
+    match names.find(|name| is_moved(name) && uses_copy(catalog, service, name, from)) {
         None => Ok(()),
         Some(name) => Err(format!(
             "service {} has a separate {} on each node that it runs on: copy the files with 'skep \
@@ -86,62 +121,85 @@ fn check_follows(
     }
 }
 
-/// Checks that a node can take the group now.
+/// Checks that a node can take the group now. The node of the data's standby cannot, because the
+/// data goes there by a promotion.
 pub(super) fn check_target(
-    data: &Catalog<'_>,
+    catalog: &Catalog<'_>,
     group: &Group<'_>,
     from: NodeId,
     to: NodeId,
 ) -> Result<(), String> {
-    check_node(data, to)?;
+    check_node(catalog, to)?;
     for name in &group.names {
-        standby::check_move(data, name, to)?;
-        if is_bind(name) && !data.has_level(BIND_LEVEL, &[from, to]) {
+        standby::check_move(catalog, name, to)?;
+        if is_bind(name) && !catalog.has_level(BIND_LEVEL, &[from, to]) {
             return Err(format!(
                 "moving {name:?} needs feature level {BIND_LEVEL} on both nodes: upgrade them, or {}",
-                data.relocation(name, from, Some(to))
+                catalog.relocation(name, from, Some(to))
             ));
         }
-        let mut live = data.store.tasks_of_node(to).filter(|it| !it.status.state.is_terminal());
-        if let Some(task) = live.find(|task| mounted_names(task).any(|it| contains(name, &it))) {
-            let (service, host) = (&task.service_name, data.node_name(to));
+        if let Some(task) = task_mounting(catalog, to, name) {
+            let (service, host) = (&task.service_name, catalog.node_name(to));
             return Err(format!("service {service} has its own {} on {host}", describe(name)));
         }
     }
-    group.check_target(data, to)
+    group.check_target(catalog, to)
+}
+
+/// An unfinished task on the node that mounts `name`, or a path inside it.
+fn task_mounting<'a>(catalog: &Catalog<'a>, node: NodeId, name: &str) -> Option<&'a Task> {
+    let mut unfinished =
+        catalog.store.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
+    unfinished
+        .find(|task| mounted_names(task).any(|mounted| contains(name, &mounted)))
+        .map(AsRef::as_ref)
 }
 
 /// The eligible node with the fewest tasks and incoming moves.
 pub(super) fn choose_target(
-    data: &Catalog<'_>,
+    catalog: &Catalog<'_>,
     group: &Group<'_>,
     from: NodeId,
 ) -> Result<NodeId, String> {
-    let mut nodes = Vec::from_iter(data.store.nodes().map(|it| it.id).filter(|it| *it != from));
-    nodes.sort_by_cached_key(|node| {
-        let incoming = data.moves().iter().filter(|it| it.to == *node && it.phase.locks_volumes());
-        incoming.count() + data.store.tasks_of_node(*node).filter(|it| it.is_active()).count()
-    });
-    let mut reasons = vec!["no other node can take it".to_owned()];
-    for node in nodes {
-        let existing =
-            group.names.iter().find(|it| !is_bind(it) && data.reported(node, it).is_some());
-        let existing =
-            existing.map(|name| format!("{} has a volume {name:?}", data.node_name(node)));
-        match existing.or_else(|| check_target(data, group, from, node).err()) {
-            Some(reason) => reasons.push(reason),
-            None => return Ok(node),
+    let others = catalog.store.nodes().map(|node| node.id).filter(|id| *id != from);
+    let mut candidates = Vec::from_iter(others);
+    candidates.sort_by_cached_key(|node| count_tasks_and_moves(catalog, *node));
+    let mut rejections = Vec::new();
+    for node in candidates {
+        match check_no_copy(catalog, group, node)
+            .and_then(|()| check_target(catalog, group, from, node))
+        {
+            Ok(()) => return Ok(node),
+            Err(reason) => rejections.push(reason),
         }
     }
-    reasons.truncate(4);
-    Err(reasons.join("; "))
+    rejections.truncate(REJECTIONS_MAX);
+    rejections.insert(0, "no other node can take it".to_owned());
+    Err(rejections.join("; "))
+}
+
+/// The number of a node's active tasks, plus the moves that will bring it more.
+fn count_tasks_and_moves(catalog: &Catalog<'_>, node: NodeId) -> usize {
+    let tasks = catalog.store.tasks_of_node(node).filter(|task| task.is_active());
+    let moves =
+        catalog.moves().iter().filter(|other| other.to == node && other.phase.locks_volumes());
+    tasks.count() + moves.count()
+}
+
+/// Fails if the node already has a volume with one of the group's names. Only the user may choose
+/// such a node, because the move fails unless that volume is empty.
+fn check_no_copy(catalog: &Catalog<'_>, group: &Group<'_>, node: NodeId) -> Result<(), String> {
+    match group.names.iter().find(|name| !is_bind(name) && catalog.reported(node, name).is_some()) {
+        Some(name) => Err(format!("{} has a volume {name:?}", catalog.node_name(node))),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a node can take part in a transfer now.
-pub(super) fn check_node(data: &Catalog<'_>, id: NodeId) -> Result<(), String> {
+pub(super) fn check_node(catalog: &Catalog<'_>, id: NodeId) -> Result<(), String> {
     let node =
-        data.store.node(id).ok_or_else(|| format!("node {id} was removed from the swarm"))?;
-    let problem = match data.node_state(id) {
+        catalog.store.node(id).ok_or_else(|| format!("node {id} was removed from the swarm"))?;
+    let problem = match catalog.node_state(id) {
         NodeState::Ready if node.feature_level() >= LEVEL => return Ok(()),
         NodeState::Ready => "runs an older release: upgrade skep on that node",
         _ => "is not connected: try again when 'skep node ls' shows it Ready",
