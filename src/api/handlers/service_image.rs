@@ -29,6 +29,25 @@ use crate::model::image::report::Distribution;
 use crate::model::node::NodeState;
 use crate::model::service::Service;
 
+/// Why the client has sent a tag without a digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lookup {
+    /// The registry did not resolve the tag.
+    Failed,
+    /// The client did not ask the registry.
+    Skipped,
+}
+
+/// What became of a service's image after a failed lookup.
+enum Outcome {
+    /// The template names the chosen image, and the warning tells the user which one that is.
+    Chosen { warning: String },
+    /// The template keeps the tag, so each node uses its own copy.
+    Unpinned,
+    /// The request must fail.
+    Refused { reason: String },
+}
+
 /// What to do with a tag that the registry did not resolve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fallback {
@@ -57,11 +76,11 @@ pub(super) fn resolve(
     let requested = requested.with_default_tag();
     let engine = api.engine.as_ref();
     let mut warnings = Vec::new();
-    let failed = if request.is_from_skep() {
+    let lookup = if request.is_from_skep() {
         match request.query.text("imageLookup") {
             "" => return Ok(warnings),
-            "failed" => true,
-            "skipped" => false,
+            "failed" => Lookup::Failed,
+            "skipped" => Lookup::Skipped,
             other => return Err(ApiError::invalid(format!("invalid imageLookup '{other}'"))),
         }
     } else {
@@ -69,24 +88,24 @@ pub(super) fn resolve(
             return Ok(warnings);
         };
         warnings.push(format!("cannot resolve image {requested}: {cause}"));
-        true
+        Lookup::Failed
     };
     if requested.digest().is_some() {
         return Ok(warnings);
     }
-    if failed {
-        let loaded = use_loaded_image(engine, view, &requested, current, template).transpose();
-        let outcome = loaded.map(|it| it.map(Some));
-        match outcome.unwrap_or_else(|| apply_fallback(engine, &requested, current, template)) {
-            Ok(Some(outcome)) => warnings.push(outcome),
+    if lookup == Lookup::Failed {
+        let outcome = use_loaded_image(engine, view, &requested, current, template)
+            .unwrap_or_else(|| apply_fallback(engine, &requested, current, template));
+        match outcome {
+            Outcome::Chosen { warning } => warnings.push(warning),
             // Docker's client prints this by itself.
-            Ok(None) if request.is_from_skep() => warnings.push(format!(
+            Outcome::Unpinned if request.is_from_skep() => warnings.push(format!(
                 "Each node will access {requested} independently, possibly leading to different \
                  nodes running different versions of the image."
             )),
-            Ok(None) => {}
-            Err(error) => {
-                warnings.push(error);
+            Outcome::Unpinned => {}
+            Outcome::Refused { reason } => {
+                warnings.push(reason);
                 return Err(ApiError::new(503, warnings.join("\n")));
             }
         }
@@ -97,15 +116,15 @@ pub(super) fn resolve(
     Ok(warnings)
 }
 
-/// Pins the service to an image that was loaded on some node, if there is one. Returns a
-/// description of the result, or of the refusal.
+/// Pins the service to an image that was loaded on some node. Returns `None` if no loaded image
+/// applies.
 fn use_loaded_image(
     engine: &dyn Engine,
     view: &View,
     requested: &Reference,
     service: Option<&Service>,
     template: &mut TaskSpec,
-) -> Result<Option<String>, String> {
+) -> Option<Outcome> {
     let current = service.and_then(|it| Reference::parse(&it.spec.task.container.image).ok());
     let current = current.map(Reference::with_default_tag);
     let survey = engine.peers().survey_images(view);
@@ -113,17 +132,17 @@ fn use_loaded_image(
         (Choice::Pin(copy), _) => {
             let image = requested.clone().with_digest(copy.image.digest).to_string();
             pin(template, image.clone(), platforms_of_copy(&copy));
-            Ok(Some(format!(
-                "The service uses {image}, which was loaded on {}.",
-                copy.node.display_name()
-            )))
+            let host = copy.node.display_name();
+            let warning = format!("The service uses {image}, which was loaded on {host}.");
+            Some(Outcome::Chosen { warning })
         }
         (Choice::Keep(reason), Some(service)) => {
             keep_image(template, service);
-            Ok(Some(format!("The service keeps its current image. {reason}")))
+            let warning = format!("The service keeps its current image. {reason}");
+            Some(Outcome::Chosen { warning })
         }
-        (Choice::Keep(reason) | Choice::Refuse(reason), _) => Err(reason),
-        (Choice::None, _) => Ok(None),
+        (Choice::Keep(reason) | Choice::Refuse(reason), _) => Some(Outcome::Refused { reason }),
+        (Choice::None, _) => None,
     }
 }
 
@@ -133,13 +152,13 @@ fn keep_image(template: &mut TaskSpec, service: &Service) {
     pin(template, image, placement.unwrap_or_default().platforms);
 }
 
-/// Applies the [`Fallback`]. Returns a description of the pinned image, or of the refusal.
+/// Chooses the [`Fallback`] and applies it to `template`.
 fn apply_fallback(
     engine: &dyn Engine,
     requested: &Reference,
     service: Option<&Service>,
     template: &mut TaskSpec,
-) -> Result<Option<String>, String> {
+) -> Outcome {
     let store = engine.images();
     let current = service.map_or("", |service| service.spec.task.container.image.as_str());
     let local = store.resolve_for_task(&requested.canonical());
@@ -147,10 +166,11 @@ fn apply_fallback(
     match choose_fallback(requested, current, local.as_ref(), running.as_ref()) {
         Fallback::KeepCurrent => {
             service.into_iter().for_each(|service| keep_image(template, service));
-            Ok(Some(format!(
+            let warning = format!(
                 "The service keeps its current image {current}. Try again when the registry can \
                  resolve the tag."
-            )))
+            );
+            Outcome::Chosen { warning }
         }
         Fallback::Refuse => {
             let copy = store.local_distribution(requested).map(|pulled| {
@@ -160,18 +180,23 @@ fn apply_fallback(
                      anyway, name it: {image}"
                 )
             });
-            Err(format!(
+            let reason = format!(
                 "the service was not updated: the registry did not resolve {requested}. Correct \
                  the tag, or fix the cause above and try again.{}",
                 copy.unwrap_or_default()
-            ))
+            );
+            Outcome::Refused { reason }
         }
-        Fallback::PinLocal => Ok(store.local_distribution(requested).map(|pulled| {
+        Fallback::PinLocal => {
+            let Some(pulled) = store.local_distribution(requested) else {
+                return Outcome::Unpinned;
+            };
             let image = requested.clone().with_digest(pulled.digest).to_string();
             pin(template, image.clone(), platforms(pulled));
-            format!("The service uses {image}, which this node pulled earlier.")
-        })),
-        Fallback::Unpinned => Ok(None),
+            let warning = format!("The service uses {image}, which this node pulled earlier.");
+            Outcome::Chosen { warning }
+        }
+        Fallback::Unpinned => Outcome::Unpinned,
     }
 }
 
@@ -218,7 +243,7 @@ pub(super) fn platforms(image: Distribution) -> Vec<Platform> {
 }
 
 /// Forces an update if the service keeps its unpinned tag, and a node that runs one of its tasks
-/// now has another image under that tag.
+/// now has another image under that tag. Returns a warning about nodes that may keep the old image.
 fn force_update_if_image_changed(
     engine: &dyn Engine,
     view: &View,
@@ -246,21 +271,22 @@ fn force_update_if_image_changed(
         let names: Vec<String> = nodes.map(|(node, _)| node.display_name()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
+    let (changed, unchanged, unknown) = (names(Some(true)), names(Some(false)), names(None));
     let is_forced = template.force_update != service.spec.task.force_update;
-    if names(Some(true)).is_some() {
+    if changed.is_some() {
         if !is_forced {
             template.force_update = template.force_update.wrapping_add(1);
         }
         if service.spec.keeps_containers() {
             mark_recreated(&mut template.container_spec.as_mut()?.labels);
         }
-        let unchanged = names(Some(false))?;
+        let unchanged = unchanged?;
         return Some(format!(
             "Image {image} has not changed on {unchanged}. Load it there too, or load it on a manager \
              and repeat this update without --no-resolve-image."
         ));
     }
-    let unknown = names(None).filter(|_| !is_forced)?;
+    let unknown = unknown.filter(|_| !is_forced)?;
     Some(format!(
         "Cannot check whether image {image} has changed on {unknown}. If it has, restart the tasks \
          with 'service update --force'."
