@@ -33,6 +33,7 @@ fn kill_once(cgroup: &Path, depth: usize) -> usize {
     let pids = members.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1);
     let killed = pids.filter(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).is_ok()).count();
     let entries = fs::read_dir(cgroup).into_iter().flatten().flatten();
-    let children = entries.filter(|it| depth > 0 && it.file_type().is_ok_and(|kind| kind.is_dir()));
+    let children =
+        entries.filter(|entry| depth > 0 && entry.file_type().is_ok_and(|kind| kind.is_dir()));
     killed + children.map(|child| kill_once(&child.path(), depth - 1)).sum::<usize>()
 }

@@ -69,8 +69,10 @@ pub(crate) fn preserve_addresses(
             sent.task_template.networks.get(index).is_some_and(|it| it.ipv4_address.is_some());
         let network =
             networks.iter().find(|it| it.name == new.target || it.id.to_string() == new.target);
-        let fixed =
-            current.task.fixed_addresses().find(|it| Some(it.network) == network.map(|it| it.id));
+        let fixed = current
+            .task
+            .fixed_addresses()
+            .find(|fixed| Some(fixed.network) == network.map(|network| network.id));
         if let Some(fixed) = fixed.filter(|_| !is_removed) {
             new.ipv4_address = fixed.address.to_string();
         }

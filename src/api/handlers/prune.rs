@@ -118,7 +118,8 @@ mod tests {
             let parsed = Query::parse(&format!("filters={filters}")).unwrap().filters(&FILTERS);
             let parsed = parsed.unwrap();
             let filter = PruneFilter::parse(&parsed, day(10)).map_err(|error| error.status);
-            let selected = filter.map(|it| objects.each_ref().map(|(l, at)| it.selects(l, *at)));
+            let selected =
+                filter.map(|filter| objects.each_ref().map(|(l, at)| filter.selects(l, *at)));
             assert_eq!(selected, expected, "{filters}");
         }
     }

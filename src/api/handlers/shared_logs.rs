@@ -34,7 +34,7 @@ impl SharedLogs {
         };
         let mut lasting = tasks.clone();
         lasting.retain(|it| it.container.is_some());
-        self.0.retain(|_, it| tasks.iter().any(|task| task.container_id() == it.container));
+        self.0.retain(|_, log| tasks.iter().any(|task| task.container_id() == log.container));
         tasks.retain(|task| {
             let container = task.container_id();
             let is_rival =

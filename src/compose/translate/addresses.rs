@@ -14,10 +14,9 @@ pub(super) fn parse(settings: &Field<'_>, network: &Field<'_>) -> String {
     let check = |text: &str| {
         let address: Ipv4Addr = text.parse().or(Err(format!("{text:?} is not an IPv4 address")))?;
         if !network.flag("external") {
-            let pool = network
-                .node
-                .get("ipam")
-                .and_then(|it| it.items_at("config").iter().find(|it| !super::ipv6::is_pool(it)));
+            let pool = network.node.get("ipam").and_then(|ipam| {
+                ipam.items_at("config").iter().find(|pool| !super::ipv6::is_pool(pool))
+            });
             let subnet = pool.and_then(|it| it.str_at("subnet"));
             let subnet = subnet.ok_or("the network needs a subnet: add one under ipam.config")?;
             // The network reports its invalid subnet.
@@ -27,8 +26,9 @@ pub(super) fn parse(settings: &Field<'_>, network: &Field<'_>) -> String {
         }
         Ok::<_, String>(address.to_string())
     };
-    let field =
-        settings.get("ipv4_address").filter(|it| it.as_text().is_some_and(|it| !it.is_empty()));
+    let field = settings
+        .get("ipv4_address")
+        .filter(|field| field.as_text().is_some_and(|text| !text.is_empty()));
     field.and_then(|it| it.parse(check)).unwrap_or_default()
 }
 

@@ -64,14 +64,15 @@ fn has_default_source(port: &PortConfig) -> bool {
 /// A file counts as written for Docker Compose if its `deploy` sections only set resources.
 pub(super) fn warning(scope: &Scope<'_>, services: &[Service]) -> Option<String> {
     let nodes = || scope.project.root.entries_at("services").map(|(_, service)| service);
-    let is_for_swarm = |it: &Node| it.entries_at("deploy").any(|(key, _)| key != "resources");
+    let is_for_swarm =
+        |service: &Node| service.entries_at("deploy").any(|(key, _)| key != "resources");
     if scope.defaults == Defaults::Compose || nodes().any(is_for_swarm) {
         return None;
     }
     let mut ports = services.iter().flat_map(|it| &it.spec.endpoint_spec).flat_map(|it| &it.ports);
-    let has_default_check = |it: &Node| {
-        it.get("healthcheck").is_some_and(|check| check.get("disable").is_none())
-            && it.entries_at("x-skep").all(|(key, _)| key != "on_unhealthy")
+    let has_default_check = |service: &Node| {
+        service.get("healthcheck").is_some_and(|check| check.get("disable").is_none())
+            && service.entries_at("x-skep").all(|(key, _)| key != "on_unhealthy")
     };
     let has_default_restart = |it: &Node| it.get("deploy").is_some() && it.get("restart").is_none();
     let effects = [

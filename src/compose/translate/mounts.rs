@@ -44,7 +44,9 @@ pub(super) fn inherit(scope: &Scope<'_>, services: &mut [Service]) {
             }
         }
     }
-    while let Some(at) = pending.iter().position(|it| pending.iter().all(|other| other.0 != it.1)) {
+    while let Some(at) =
+        pending.iter().position(|entry| pending.iter().all(|other| other.0 != entry.1))
+    {
         let (index, source, read_only, entry) = pending.remove(at);
         let (source, service) = (services[source].clone(), &mut services[index]);
         let mut inherited = source.spec.task_template.container_spec.unwrap_or_default().mounts;

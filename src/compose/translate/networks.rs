@@ -31,7 +31,8 @@ impl Links {
                 let target = scope.root.node.get("services").and_then(|all| all.get(key));
                 let mut target_networks = target.and_then(|it| it.get("networks")).into_iter();
                 let is_shared = |name| {
-                    service_networks.is_some_and(|it| it.entries().any(|(it, _)| it == name))
+                    service_networks
+                        .is_some_and(|networks| networks.entries().any(|(key, _)| key == name))
                 };
                 if !target_networks
                     .any(|networks| networks.entries().any(|(name, _)| is_shared(name)))

@@ -73,7 +73,7 @@ impl ContainerDetails {
             oom_killed: host
                 .runtime
                 .exit_record(task.id)
-                .is_ok_and(|it| it.is_some_and(|it| it.oom)),
+                .is_ok_and(|record| record.is_some_and(|exit| exit.oom)),
             is_paused: host.runtime.is_paused_by_user(task.id),
             log_path: host.runtime.log_path(task.id),
             apparmor_profile: host.runtime.apparmor_profile(task.id),

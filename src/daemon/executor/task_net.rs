@@ -45,7 +45,7 @@ pub(crate) fn task_net(task: &Task, networks: &[Network]) -> Option<TaskNet> {
         let Address { network, address } = *assigned;
         Some(TaskAddress { network, address, subnet, gateway, reach })
     };
-    let is_internal = |it| network(networks, it).is_some_and(|network| network.internal);
+    let is_internal = |id| network(networks, id).is_some_and(|network| network.internal);
     Some(TaskNet {
         task: task.id,
         addresses: task.addresses.iter().filter_map(address).collect(),

@@ -134,7 +134,7 @@ impl Fetcher {
     /// platforms if the node has only looked it up, and so can send only its manifests. Blocks.
     pub(crate) fn inventory(&self, only: Option<Digest>) -> Inventory {
         let mut holdings = self.store.inventory();
-        holdings.retain(|it| only.is_none_or(|digest| it.digest == digest));
+        holdings.retain(|holding| only.is_none_or(|digest| holding.digest == digest));
         let held = |Holding { digest, id, tags, platforms, bytes, loaded, original }| {
             let platform = |it: crate::host::images::Platform| Platform {
                 os: it.os,

@@ -228,7 +228,9 @@ impl SavedArchive {
                 actual: stored.join(", "),
             });
         }
-        variants.retain(|it| platforms.is_empty() || platforms.iter().any(|p| is_match(p, it)));
+        variants.retain(|variant| {
+            platforms.is_empty() || platforms.iter().any(|p| is_match(p, variant))
+        });
         let mut entries = Vec::new();
         for variant in &variants {
             for digest in &variant.blobs {

@@ -126,7 +126,7 @@ impl Names {
     pub(super) fn is_link_of(&self, task: TaskId, link: &str) -> bool {
         let first = self.link(task);
         let suffix = link.strip_prefix(&first[..first.len() - 2]);
-        link == first || suffix.is_some_and(|it| it.bytes().all(|b| b.is_ascii_uppercase()))
+        link == first || suffix.is_some_and(|suffix| suffix.bytes().all(|b| b.is_ascii_uppercase()))
     }
 
     /// Whether the interface name belongs to this daemon.

@@ -45,8 +45,10 @@ pub(crate) fn count_open(
             })
         };
         let address = |path| Some(Ipv4Addr::from(*find(path)?.first_chunk::<4>()?));
-        let is_between =
-            ADDRESS_PATHS.map(address).iter().all(|it| it.is_some_and(|it| hosts.contains(&it)));
+        let is_between = ADDRESS_PATHS
+            .map(address)
+            .iter()
+            .all(|address| address.is_some_and(|ip| hosts.contains(&ip)));
         let state = find(TCP_STATE_PATH).and_then(<[u8]>::first);
         count += u64::from(is_between && state.is_none_or(|it| OPEN_STATES.contains(it)));
     })?;

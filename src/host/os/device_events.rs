@@ -90,7 +90,7 @@ impl DeviceEvents {
                 Err(errno) => log::debug!("{} is not watched: {errno}", directory.display()),
             }
             let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-            let is_directory = |it: &DirEntry| it.file_type().is_ok_and(|kind| kind.is_dir());
+            let is_directory = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
             let subdirectories =
                 entries.filter(|it| is_directory(it) && is_host_device(it)).map(|it| it.path());
             let subdirectories: Vec<PathBuf> =

@@ -110,15 +110,15 @@ impl LimitsState {
     /// node reservation are neither evicted nor counted towards their network. Returns false if
     /// nothing can be evicted.
     fn evict_if_full(&mut self, address: IpAddr) -> bool {
-        let is_reserved = |it: IpAddr| {
-            self.node_addresses.contains(&it)
-                && self.count(|other| other == it) <= RESERVED_PER_NODE
+        let is_reserved = |ip: IpAddr| {
+            self.node_addresses.contains(&ip)
+                && self.count(|other| other == ip) <= RESERVED_PER_NODE
         };
         let others = self.unauthenticated.iter().map(|(sequence, it)| (*sequence, it.address));
         let others: Vec<(u64, IpAddr)> = others.filter(|(_, it)| !is_reserved(*it)).collect();
         let same_network = |one: IpAddr, other: IpAddr| network(one) == network(other);
         let count_in_network =
-            |it: IpAddr| others.iter().filter(|(_, other)| same_network(it, *other)).count();
+            |ip: IpAddr| others.iter().filter(|(_, other)| same_network(ip, *other)).count();
         let is_over_address_limit = count_in_network(address) >= UNAUTHENTICATED_PER_ADDRESS_MAX;
         if !is_over_address_limit && self.unauthenticated.len() < UNAUTHENTICATED_MAX {
             return true;

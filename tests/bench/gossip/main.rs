@@ -224,8 +224,9 @@ fn run(dir: &Path, count: u8, rounds: u32, seconds: u64) {
     for host in 1..=count {
         cluster.start(host);
     }
-    let converged = cluster
-        .wait("membership did not converge", |it| it.all_see(|_, seen| seen.len() == others));
+    let converged = cluster.wait("membership did not converge", |cluster| {
+        cluster.all_see(|_, seen| seen.len() == others)
+    });
     // Measure idle cost before killing a member, because dead members are gossiped for a while.
     let measured: Vec<u8> = (1..count).collect();
     let snapshot = |cluster: &mut Cluster| -> Vec<(f64, f64, f64, f64)> {
@@ -253,22 +254,23 @@ fn run(dir: &Path, count: u8, rounds: u32, seconds: u64) {
     for round in 0..rounds {
         let value = format!("v{round}");
         cluster.send(1, &format!("set {value}"));
-        spread.push(cluster.wait("the value did not spread", |it| {
-            it.all_see(|host, seen| host == 1 || seen.get(&first) == Some(&value))
+        spread.push(cluster.wait("the value did not spread", |cluster| {
+            cluster.all_see(|host, seen| host == 1 || seen.get(&first) == Some(&value))
         }));
         let (mut child, _) = cluster.members.remove(&victim).unwrap();
         child.kill().unwrap();
         let died = Instant::now();
         child.wait().unwrap();
         cluster.views.remove(&victim);
-        dead.push(
-            cluster
-                .wait("failure not detected", |it| it.all_see(|_, seen| !seen.contains_key(&name))),
-        );
+        dead.push(cluster.wait("failure not detected", |cluster| {
+            cluster.all_see(|_, seen| !seen.contains_key(&name))
+        }));
         let since = cluster.request(1, &format!("last-seen {name}"), "last-seen ")[0] / 1_000.0;
         stopped.push((died.elapsed().as_secs_f64() - since).max(0.0));
         cluster.start(victim);
-        rejoined.push(cluster.wait("no rejoin", |it| it.all_see(|_, seen| seen.len() == others)));
+        rejoined.push(
+            cluster.wait("no rejoin", |cluster| cluster.all_see(|_, seen| seen.len() == others)),
+        );
     }
     println!(
         "| {count} | {converged:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {datagrams:.1} | \

@@ -80,7 +80,8 @@ impl Cluster {
             wire::request(&mut stream, wire::ADD, &body)?;
         }
         let deadline = Instant::now() + START_TIMEOUT;
-        let is_complete = |it: &SocketAddr| fetch_stats(*it).is_ok_and(|it| it.voters == 3);
+        let is_complete =
+            |address: &SocketAddr| fetch_stats(*address).is_ok_and(|stats| stats.voters == 3);
         while !cluster.clients.iter().all(is_complete) {
             if Instant::now() > deadline {
                 return Err("timed out waiting for three skep voters".to_owned());

@@ -318,7 +318,9 @@ impl Read for WaitForUnpack {
         let deadline = std::time::Instant::now() + crate::node::WAIT_TIMEOUT;
         let is_unpacking = || {
             let mut layers = std::fs::read_dir(&self.1).unwrap().flatten();
-            layers.any(|it| it.path().join("fs/noise").metadata().is_ok_and(|file| file.len() > 0))
+            layers.any(|layer| {
+                layer.path().join("fs/noise").metadata().is_ok_and(|file| file.len() > 0)
+            })
         };
         while self.0.position() > 800_000 && !is_unpacking() {
             if std::time::Instant::now() > deadline {

@@ -113,9 +113,9 @@ impl World {
 
     /// Whether every node's certificate has the node's role.
     pub(super) fn certificates_match_roles(&self) -> bool {
-        self.machines.iter().all(|it| {
-            let stored = self.reference.store.node(it.id).map(|node| node.spec.role);
-            it.credentials.as_ref().is_some_and(|credentials| Some(credentials.role) == stored)
+        self.machines.iter().all(|machine| {
+            let stored = self.reference.store.node(machine.id).map(|node| node.spec.role);
+            machine.credentials.as_ref().is_some_and(|credentials| Some(credentials.role) == stored)
         })
     }
 }

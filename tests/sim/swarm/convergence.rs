@@ -51,17 +51,17 @@ impl World {
         let Some(manager) = leader.manager() else { return false };
         let members = manager.raft().members();
         members.learners.is_empty()
-            && self.machines.iter().all(|it| {
+            && self.machines.iter().all(|machine| {
                 let same = |manager: &skep::logic::manager::Manager| {
                     manager.store().index() == self.reference.store.index()
                 };
-                let node = self.reference.store.node(it.id);
+                let node = self.reference.store.node(machine.id);
                 let desired =
                     node.is_some_and(|node| node.spec.role == skep::model::node::Role::Manager);
-                desired == members.voters.contains(&it.id)
-                    && desired == it.manager().is_some()
-                    && it.manager().is_none_or(same)
-                    && it.disk.is_idle()
+                desired == members.voters.contains(&machine.id)
+                    && desired == machine.manager().is_some()
+                    && machine.manager().is_none_or(same)
+                    && machine.disk.is_idle()
             })
     }
 
@@ -176,12 +176,13 @@ impl World {
                     return open.any(|it| it.published == port.published)
                         || self.machines.iter().all(|it| it.table.listener(&key).is_none());
                 }
-                self.machines.iter().all(|it| {
-                    let Some(listener) = it.table.listener(&key) else { return false };
-                    let node = |backend: &Backend| backend.node.unwrap_or(it.id);
-                    let backend_nodes = listener.backends.iter().map(|it| (it.task, node(it)));
+                self.machines.iter().all(|machine| {
+                    let Some(listener) = machine.table.listener(&key) else { return false };
+                    let node = |backend: &Backend| backend.node.unwrap_or(machine.id);
+                    let backend_nodes =
+                        listener.backends.iter().map(|backend| (backend.task, node(backend)));
                     let addresses: BTreeSet<_> =
-                        listener.backends.iter().map(|it| it.addr).collect();
+                        listener.backends.iter().map(|backend| backend.addr).collect();
                     backend_nodes.collect::<BTreeMap<_, _>>() == serving
                         && addresses.len() == listener.backends.len()
                 })
@@ -219,19 +220,23 @@ impl World {
         // A borrowed virtual IP leads to one task, so the name must then list them all.
         let balanced = vip.filter(|vip| !tasks.contains(vip));
         let service_addresses = balanced.map_or_else(|| tasks.clone(), |vip| [vip].into());
-        self.machines.iter().filter(|it| it.runtime.running().any(|(_, task)| on(task))).all(|it| {
+        let mut attached = self
+            .machines
+            .iter()
+            .filter(|machine| machine.runtime.running().any(|(_, task)| on(task)));
+        attached.all(|machine| {
             let vip_routes_match = vip.is_none_or(|vip| {
-                if let Some(OverlayRoute::Task { task, node, .. }) = it.table.overlay(&OverlayKey::Task(vip)) {
-                    return serving.get(task) == Some(&node.unwrap_or(it.id));
+                if let Some(OverlayRoute::Task { task, node, .. }) = machine.table.overlay(&OverlayKey::Task(vip)) {
+                    return serving.get(task) == Some(&node.unwrap_or(machine.id));
                 }
-                let found = it.table.overlay(&OverlayKey::Service(vip));
+                let found = machine.table.overlay(&OverlayKey::Service(vip));
                 let Some(OverlayRoute::Service { backends, .. }) = found else { return false };
-                let backend_nodes = backends.iter().map(|to| (to.task, to.node.unwrap_or(it.id)));
+                let backend_nodes = backends.iter().map(|to| (to.task, to.node.unwrap_or(machine.id)));
                 backend_nodes.collect::<BTreeMap<_, _>>() == serving
             });
             let names = [(service.spec.name.to_string(), &service_addresses), (format!("tasks.{}", service.spec.name), &tasks)];
             vip_routes_match && names.into_iter().all(|(name, expected)| {
-                let found = it.table.overlay(&OverlayKey::Name(network, name));
+                let found = machine.table.overlay(&OverlayKey::Name(network, name));
                 matches!(found, Some(OverlayRoute::Name { addresses, .. }) if addresses.iter().eq(expected))
             })
         })
@@ -248,7 +253,7 @@ impl World {
 
     fn no_orphan_runs(&self) -> bool {
         let desired = |id| self.reference.store.task(id).is_some();
-        self.machines.iter().all(|it| it.runtime.running().all(|(id, _)| desired(id)))
+        self.machines.iter().all(|machine| machine.runtime.running().all(|(id, _)| desired(id)))
     }
 
     pub(super) fn is_empty(&self) -> bool {

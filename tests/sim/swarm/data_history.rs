@@ -134,8 +134,8 @@ impl World {
             );
         }
         let history = self.history_of(name);
-        let covers = |it: &Exemption| {
-            it.tasks.as_ref().is_none_or(|tasks| is_successor || tasks.contains(&id))
+        let covers = |exemption: &Exemption| {
+            exemption.tasks.as_ref().is_none_or(|tasks| is_successor || tasks.contains(&id))
         };
         let is_older = history.is_older(&copy);
         if (is_older || history.node() != Some(node))
@@ -217,7 +217,9 @@ impl World {
     pub(super) fn awaits_merge(&self, name: &str) -> bool {
         let history = self.data_history.volumes.get(name);
         !self.data_history.unmerged.is_empty()
-            || history.is_some_and(|it| it.exemptions.values().any(|it| it.tasks.is_none()))
+            || history.is_some_and(|history| {
+                history.exemptions.values().any(|exemption| exemption.tasks.is_none())
+            })
     }
 
     /// Whether the store went back, and does not describe the node's containers yet.

@@ -218,9 +218,9 @@ impl World {
         // possibly truncated log does not vote.
         let may_tear = !self.writes_lost
             && self.manager_count() > 2
-            && self.machines.iter().all(|it| {
-                let voters = it.manager().map(|it| it.raft().members().voters.len());
-                !it.disk.is_truncated() && voters.is_none_or(|voters| voters > 2)
+            && self.machines.iter().all(|machine| {
+                let voters = machine.manager().map(|manager| manager.raft().members().voters.len());
+                !machine.disk.is_truncated() && voters.is_none_or(|voters| voters > 2)
             });
         let now = self.now;
         let incarnation = self.machines[machine].incarnation;
@@ -385,9 +385,9 @@ impl World {
         managers().count() > 2
             && self.machines[machine].is_manager
             && !managers().any(|it| is_demoted(it.id))
-            && managers().all(|it| {
-                let members = it.manager().map(|it| it.raft().members());
-                members.is_some_and(sees_all_voters) && !it.disk.is_truncated()
+            && managers().all(|machine| {
+                let members = machine.manager().map(|manager| manager.raft().members());
+                members.is_some_and(sees_all_voters) && !machine.disk.is_truncated()
             })
     }
 

@@ -117,26 +117,29 @@ impl World {
     pub(super) fn files_are_delivered(&self) -> bool {
         let store = &self.reference.store;
         let autolock = stored_key(store).unwrap().is_some();
-        let has_expected_files = |it: &Machine| {
-            let Some(cached) = it.worker().map(|worker| worker.cached_files()) else {
+        let has_expected_files = |machine: &Machine| {
+            let Some(cached) = machine.worker().map(|worker| worker.cached_files()) else {
                 return false;
             };
-            let desired =
-                || store.tasks_of_node(it.id).filter(|it| it.should_run() && it.is_assigned());
+            let desired = || {
+                store
+                    .tasks_of_node(machine.id)
+                    .filter(|task| task.should_run() && task.is_assigned())
+            };
             let mut needed =
                 desired().filter(|task| task.is_active()).flat_map(|task| file_keys(task));
             let is_current = |key: Key| match (store.content(&key), cached.get(&key)) {
-                (Some((data, _)), cached) => cached.is_some_and(|it| *it.data == *data),
+                (Some((data, _)), cached) => cached.is_some_and(|file| *file.data == *data),
                 (None, cached) => cached.is_none() || !matches!(key, Key::Registry(_)),
             };
             needed.all(is_current)
                 && cached
                     .keys()
-                    .all(|key| desired().any(|task| file_keys(task).any(|it| it == *key)))
+                    .all(|key| desired().any(|task| file_keys(task).any(|used| used == *key)))
                 && if autolock {
-                    it.runtime.sealed.is_empty()
+                    machine.runtime.sealed.is_empty()
                 } else {
-                    it.runtime.sealed == *cached
+                    machine.runtime.sealed == *cached
                 }
         };
         !self.scenario.files || self.machines.iter().all(has_expected_files)

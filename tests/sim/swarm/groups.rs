@@ -100,10 +100,11 @@ impl World {
 
     /// Whether each running member has its owner beside it.
     pub(super) fn groups_are_together(&self) -> bool {
-        self.machines.iter().all(|it| {
+        self.machines.iter().all(|machine| {
             let mut owners =
-                it.runtime.running().flat_map(|(_, task)| task.spec.sharing().joined());
-            owners.all(|owner| it.runtime.running().any(|(_, task)| task.service_name == *owner))
+                machine.runtime.running().flat_map(|(_, task)| task.spec.sharing().joined());
+            owners
+                .all(|owner| machine.runtime.running().any(|(_, task)| task.service_name == *owner))
         })
     }
 }

@@ -150,7 +150,9 @@ impl World {
 
     /// The host whose manager has committed an entry as the leader.
     fn leader(&self) -> Option<usize> {
-        self.machines.iter().position(|it| it.manager().is_some_and(|it| it.is_leader()))
+        self.machines
+            .iter()
+            .position(|machine| machine.manager().is_some_and(|manager| manager.is_leader()))
     }
 
     fn run_commands_during(&mut self, fault: Fault) {

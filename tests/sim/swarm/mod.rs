@@ -600,7 +600,7 @@ impl World {
 /// Whether the node is out of contact or only recently regained it.
 fn is_unstable(machines: &[Machine], now: Time, node: NodeId) -> bool {
     let machine = machines.iter().find(|it| it.id == node);
-    machine.is_none_or(|it| it.stable_for(now).is_none_or(|span| span < STABLE_AFTER))
+    machine.is_none_or(|machine| machine.stable_for(now).is_none_or(|span| span < STABLE_AFTER))
 }
 
 /// A node counts as stable once it has had a session for this long.

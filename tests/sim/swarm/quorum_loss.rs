@@ -141,10 +141,11 @@ impl World {
         let managers = || self.machines.iter().filter(|it| it.is_manager);
         let all: BTreeSet<NodeId> = managers().map(|it| it.id).collect();
         all.len() > 2
-            && managers().all(|it| {
-                let members = it.manager().map(|it| it.raft().members());
-                let same = members.is_some_and(|it| it.voters == all && it.learners.is_empty());
-                same && it.has_joined() && !it.disk.is_truncated()
+            && managers().all(|machine| {
+                let members = machine.manager().map(|manager| manager.raft().members());
+                let same = members
+                    .is_some_and(|members| members.voters == all && members.learners.is_empty());
+                same && machine.has_joined() && !machine.disk.is_truncated()
             })
     }
 

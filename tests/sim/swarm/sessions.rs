@@ -218,9 +218,12 @@ pub(super) fn format_report(report: &mio::Report) -> String {
     let adopted: Vec<String> = report
         .adopted
         .iter()
-        .map(|it| {
-            let base = it.status.as_ref().map(|status| status.state);
-            format!("{} ({base:?}) -> {} {:?}", it.base, it.task.id, it.task.status.state)
+        .map(|adoption| {
+            let base = adoption.status.as_ref().map(|status| status.state);
+            format!(
+                "{} ({base:?}) -> {} {:?}",
+                adoption.base, adoption.task.id, adoption.task.status.state
+            )
         })
         .collect();
     let (cleaned, removed) = (&report.cleaned, &report.removed);

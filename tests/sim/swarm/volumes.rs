@@ -212,7 +212,8 @@ impl World {
         let store = &self.reference.store;
         // With accidents, the user releases a volume when a task waits for it.
         let mut volumes = store.volumes().filter(|_| !self.scenario.accidents);
-        let lost = volumes.find(|(_, it)| it.claims.iter().any(|it| store.node(it.node).is_none()));
+        let lost = volumes
+            .find(|(_, record)| record.claims.iter().any(|claim| store.node(claim.node).is_none()));
         lost.map(|(name, _)| name)
     }
 

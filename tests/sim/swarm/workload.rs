@@ -408,7 +408,9 @@ impl World {
             return VOLUMES.iter().find_map(|name| self.remedy_command(name));
         }
         if !self.removing {
-            return self.held_service().map(|it| update(it, |spec| spec.task.force_update += 1));
+            return self
+                .held_service()
+                .map(|service| update(service, |spec| spec.task.force_update += 1));
         }
         let service = self.reference.store.services().next();
         service.map(|service| Command::RemoveService { id: service.id })

@@ -92,9 +92,9 @@ pub(in crate::api::handlers) fn get(
     let times: BTreeMap<_, _> = tasks.map(|it| (Some(it.id), it.meta.created)).collect();
     let position =
         |it: &ContainerSummary| (*times.get(&task_id(it)).unwrap_or(&now), it.id.clone());
-    summaries.retain(|it| {
-        before.as_ref().is_none_or(|before| position(it) < *before)
-            && since.as_ref().is_none_or(|since| position(it) > *since)
+    summaries.retain(|summary| {
+        before.as_ref().is_none_or(|before| position(summary) < *before)
+            && since.as_ref().is_none_or(|since| position(summary) > *since)
     });
     summaries.sort_unstable_by_key(|it| std::cmp::Reverse(position(it)));
     summaries.truncate(limit.unwrap_or(usize::MAX));

@@ -33,7 +33,7 @@ fn point_operation(maps: &mut Maps, rng: &mut Rng, key: u64, is_growing: bool) {
     match rng.below(8) {
         0..3 if is_growing => same!(maps, |it| it.insert(key, value)),
         0..3 => same!(maps, |it| it.pop_first()),
-        3 => same!(maps, |it| it.entry(key).and_modify(|it| *it += 1).or_insert(value)),
+        3 => same!(maps, |map| map.entry(key).and_modify(|stored| *stored += 1).or_insert(value)),
         4 => same!(maps, |it| it.remove(&key)),
         5 => same!(maps, |it| it.get_mut(&key)),
         6 => same!(maps, |it| (it.get(&key), it.first_key_value(), it.last_key_value())),
@@ -57,10 +57,10 @@ fn bulk_operation(maps: &mut Maps, rng: &mut Rng, key: u64) {
     same!(maps, |it| Vec::from_iter(it.clone()));
     match rng.below(8) {
         0 => same!(maps, |it| Vec::from_iter(it.iter_mut())),
-        1 => same!(maps, |it| Vec::from_iter(it.extract_if(.., |_, value| *value < 50))),
-        2 => same!(maps, |it| {
-            it.retain(|_, value| *value < 950);
-            it.len()
+        1 => same!(maps, |map| Vec::from_iter(map.extract_if(.., |_, value| *value < 50))),
+        2 => same!(maps, |map| {
+            map.retain(|_, value| *value < 950);
+            map.len()
         }),
         3 => same!(maps, |it| {
             let mut tail = it.split_off(&key);

@@ -139,7 +139,9 @@ pub(crate) fn displaced<'a>(
     ports: &'a [Port],
 ) -> impl Iterator<Item = &'a Arc<Service>> {
     let others = store.services().filter(move |it| it.id != id && !it.spec.stopped);
-    others.filter(|it| ports.iter().any(|port| port.published != 0 && conflict(port, it).is_some()))
+    others.filter(|other| {
+        ports.iter().any(|port| port.published != 0 && conflict(port, other).is_some())
+    })
 }
 
 /// Two services cannot share a port if either publishes it on every node (swarmkit

@@ -61,8 +61,9 @@ impl Catalog<'_> {
     pub fn relocation(&self, name: &str, from: NodeId, to: Option<NodeId>) -> String {
         let (is_lost, data) = (self.is_gone(from), argument(name));
         let mut standbys = self.standbys().iter().filter(|it| it.can_replace(name));
-        let standby = standbys
-            .find(|it| !self.is_gone(it.node) && (is_lost || to.is_none_or(|to| to == it.node)));
+        let standby = standbys.find(|standby| {
+            !self.is_gone(standby.node) && (is_lost || to.is_none_or(|to| to == standby.node))
+        });
         // A machine that leaves and joins again is a new node, and may still have the data.
         let mut others = self.store.nodes().map(|it| it.id).filter(|it| *it != from);
         let rejoined = others.find(|id| is_lost && self.node_name(*id) == self.node_name(from));

@@ -95,10 +95,10 @@ fn locate_owner(catalog: &Catalog<'_>, name: &Name, task: &Task) -> Result<Locat
         ));
     }
     let tasks = catalog.store.tasks_of_service(owner.id);
-    let placed = tasks.filter(|it| {
-        it.is_active()
-            && it.is_assigned()
-            && it.node.is_some_and(|id| catalog.node_state(id) != NodeState::Down)
+    let placed = tasks.filter(|task| {
+        task.is_active()
+            && task.is_assigned()
+            && task.node.is_some_and(|id| catalog.node_state(id) != NodeState::Down)
     });
     let current = placed.max_by_key(|it| (it.desired, it.status.state, it.meta.created));
     let node = current.and_then(|it| it.node).ok_or_else(|| format!("{subject} is not running"))?;
@@ -182,8 +182,9 @@ impl Group<'_> {
         let subject = if task.spec.sharing().is_used() { "namespaces" } else { "data" };
         let description = format!("it shares {subject} with service {service} on {host}");
         let nodes = placed.iter().map(|(node, _)| *node).collect();
-        let joins =
-            |it: &Service| it.spec.task.sharing().joined().any(|it| *it == task.service_name);
+        let joins = |service: &Service| {
+            service.spec.task.sharing().joined().any(|owner| *owner == task.service_name)
+        };
         Some(Location { description, name: None, nodes, is_preference: self.services().all(joins) })
     }
 }
@@ -235,7 +236,9 @@ pub(super) fn keep_newest(catalog: &Catalog<'_>, name: &str, nodes: &mut Vec<Nod
 /// The nodes with data of the task's group that the task itself does not mount.
 fn shared_nodes(catalog: &Catalog<'_>, name: &str, task: &Task) -> Vec<NodeId> {
     // No constraint can separate a task from a service that joins its namespaces.
-    let joins = |it: &Service| it.spec.task.sharing().joined().any(|it| *it == task.service_name);
+    let joins = |service: &Service| {
+        service.spec.task.sharing().joined().any(|owner| *owner == task.service_name)
+    };
     let of_member = |claim: &Claim| catalog.service(&claim.service).is_some_and(joins);
     let allowed = find_claim(catalog, name, &|claim| allows(catalog, task, claim.node));
     if let Some(claim) = allowed.or_else(|| find_claim(catalog, name, &of_member)) {

@@ -429,7 +429,8 @@ impl Dispatcher {
 
     /// Sends an update to all sessions, or only to those with the given role.
     fn broadcast(&self, update: &SessionUpdate, only: Option<Role>, out: &mut Vec<Output>) {
-        let sessions = self.sessions.values().filter(|it| only.is_none_or(|role| role == it.role));
+        let sessions =
+            self.sessions.values().filter(|session| only.is_none_or(|role| role == session.role));
         out.extend(sessions.map(|session| Output::Send(session.id, update.clone())));
     }
 }

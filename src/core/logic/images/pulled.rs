@@ -53,9 +53,9 @@ pub fn candidates<'a>(
         }
     }
     // The user may have pulled an older image on this node, after the registry's tag moved back.
-    let is_ambiguous = |it: &&ImageCopy<'_>| {
-        newest.is_none_or(|newest| newest.image.digest != it.image.digest)
-            && (it.image.created >= created || (newest.is_none() && is_local(it)))
+    let is_ambiguous = |copy: &&ImageCopy<'_>| {
+        newest.is_none_or(|newest| newest.image.digest != copy.image.digest)
+            && (copy.image.created >= created || (newest.is_none() && is_local(copy)))
     };
     Candidates {
         newest,

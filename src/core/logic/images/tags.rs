@@ -120,7 +120,9 @@ pub fn runs_other_image(
     tasks.any(|task| {
         let inventory = task.node.and_then(|node| survey.get(&node));
         Reference::parse(&task.spec.container.image).is_ok_and(|it| it.with_default_tag() == *tag)
-            && inventory.is_some_and(|it| it.images.iter().all(|it| it.digest != copy.image.digest))
+            && inventory.is_some_and(|inventory| {
+                inventory.images.iter().all(|image| image.digest != copy.image.digest)
+            })
     })
 }
 
@@ -193,7 +195,7 @@ pub fn resolve(
     let tag = Reference::parse(name).map_err(|err| err.to_string())?.with_default_tag();
     let reader = view.nodes.iter().map(|(node, _)| node).find(|node| node.id == reader);
     let mut all = copies(view, survey, &tag);
-    all.retain(|it| !it.image.loaded || reader.is_some_and(|node| it.runs_on(node)));
+    all.retain(|copy| !copy.image.loaded || reader.is_some_and(|node| copy.runs_on(node)));
     let found = |digest| Ok(Resolution { digest, record: None });
     let picked = pick(view, &all, &tag, None);
     if let Ok(Some(copy)) = &picked

@@ -44,7 +44,8 @@ pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandEr
 pub(super) fn check_expressions(spec: &ServiceSpec) -> Result<Vec<Constraint<'_>>, CommandError> {
     let mut constraints = Vec::new();
     for text in &spec.task.placement.constraints {
-        let checked = Constraint::parse(text).and_then(|it| it.check().map(|()| it));
+        let checked =
+            Constraint::parse(text).and_then(|constraint| constraint.check().map(|()| constraint));
         constraints.push(checked.map_err(|error| {
             CommandError::Invalid(format!("rpc error: code = Unknown desc = {error}"))
         })?);

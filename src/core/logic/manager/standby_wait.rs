@@ -18,14 +18,14 @@ impl Manager {
         let (store, local) = (&self.committed, self.config.node);
         let mut own = store.standbys();
         own.retain(|it| self.raft.is_sole_voter() && it.copied.holder == local);
-        let may_have_taken_over = |it: &&Standby| {
-            it.phase != Phase::Removing
-                && it.copied.freshness != Freshness::Incomplete
-                && store.node(it.node).is_some()
-                && !restore::is_left_behind(store, it.node)
-                && !own
-                    .iter()
-                    .any(|other| other.shares_data(it) && self.leader.joined.contains(&other.node))
+        let may_have_taken_over = |standby: &&Standby| {
+            standby.phase != Phase::Removing
+                && standby.copied.freshness != Freshness::Incomplete
+                && store.node(standby.node).is_some()
+                && !restore::is_left_behind(store, standby.node)
+                && !own.iter().any(|other| {
+                    other.shares_data(standby) && self.leader.joined.contains(&other.node)
+                })
         };
         let awaited = own.iter().filter(may_have_taken_over);
         let mut data = Vec::from_iter(awaited.flat_map(|it| it.copied.data.clone()));

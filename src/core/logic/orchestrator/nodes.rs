@@ -365,7 +365,8 @@ fn replace_lost(
         return;
     }
     // Keep a running task whose data is on the lost node.
-    let pinned = |it: &ActiveTask| tx.task(it.id).is_some_and(|it| handover::is_serving(tx, it));
+    let pinned =
+        |active: &ActiveTask| tx.task(active.id).is_some_and(|task| handover::is_serving(tx, task));
     let pinned = lost().rfind(|it| pinned(it)).map(|it| it.id);
     // Also keep the last working task while the new spec is known to fail.
     let paused = update::is_paused(tx.service());

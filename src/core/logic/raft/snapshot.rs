@@ -245,8 +245,9 @@ impl Raft {
 
     /// Installs the received snapshot if the writes through `ticket` include it.
     pub(super) fn install_snapshot(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
-        let is_durable =
-            |it: &mut IncomingSnapshot| it.ticket.is_some_and(|current| current <= ticket);
+        let is_durable = |snapshot: &mut IncomingSnapshot| {
+            snapshot.ticket.is_some_and(|current| current <= ticket)
+        };
         let Some(it) = self.follower.restoring.take_if(is_durable) else { return };
         let SnapshotMeta { index, term, total, .. } = it.meta;
         if index > self.commit {

@@ -252,7 +252,7 @@ pub(crate) fn needs_merge(store: &Store, node: NodeId) -> bool {
 /// Whether a node has neither reconnected nor been removed since a restore.
 #[must_use]
 pub fn has_missing_nodes(store: &Store) -> bool {
-    read(store).is_some_and(|it| it.pending.iter().any(|id| store.node(*id).is_some()))
+    read(store).is_some_and(|record| record.pending.iter().any(|id| store.node(*id).is_some()))
 }
 
 /// Whether a node has not reconnected since this cluster was restored or forced.
@@ -270,9 +270,9 @@ pub(crate) fn is_left_behind(store: &Store, node: NodeId) -> bool {
 pub(crate) fn missing_managers(store: &Store) -> Vec<ManagerAddress> {
     let RestoreRecord { former_managers, pending, .. } = read(store).unwrap_or_default();
     let all = former_managers.into_iter().map(|(node, address)| ManagerAddress { node, address });
-    let may_return = |it: &ManagerAddress| {
-        store.node(it.node).is_some()
-            || store.nodes().all(|node| stored_address(node) != it.address)
+    let may_return = |manager: &ManagerAddress| {
+        store.node(manager.node).is_some()
+            || store.nodes().all(|node| stored_address(node) != manager.address)
     };
     all.filter(|it| pending.contains(&it.node) && may_return(it)).collect()
 }

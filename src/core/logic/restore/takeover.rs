@@ -109,17 +109,18 @@ fn release_holds(store: &Store, node: NodeId) -> Vec<Object> {
 pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>) -> TakeoverPlan {
     let is_lost = |id: NodeId| id != local && presence.get(&id) < Some(&Presence::Worker);
     let (catalog, mut candidates) = (Catalog::new(store, None), store.standbys());
-    let holder = |it: &Standby| {
-        let claimed = it.copied.data.iter().flat_map(|name| store.volume(name).claims.clone());
+    let holder = |standby: &Standby| {
+        let claimed = standby.copied.data.iter().flat_map(|name| store.volume(name).claims.clone());
         let claimed = Vec::from_iter(claimed.map(|claim| claim.node));
-        let has_moved = it.phase != Phase::Publishing && !claimed.contains(&it.copied.holder);
-        claimed.first().copied().filter(|_| has_moved).unwrap_or(it.copied.holder)
+        let has_moved =
+            standby.phase != Phase::Publishing && !claimed.contains(&standby.copied.holder);
+        claimed.first().copied().filter(|_| has_moved).unwrap_or(standby.copied.holder)
     };
-    candidates.retain(|it| {
-        is_lost(holder(it))
-            && !is_lost(it.node)
-            && (it.phase == Phase::Reversing
-                || it.copied.data.iter().all(|name| it.can_replace(name)))
+    candidates.retain(|standby| {
+        is_lost(holder(standby))
+            && !is_lost(standby.node)
+            && (standby.phase == Phase::Reversing
+                || standby.copied.data.iter().all(|name| standby.can_replace(name)))
     });
     candidates.sort_by_key(|it| {
         let is_old = it.copied.freshness != Freshness::Current;

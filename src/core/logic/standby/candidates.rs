@@ -18,7 +18,7 @@ pub(crate) fn find(
         return Err(format!("it is on {}: choose another node", catalog.node_name(holder)));
     }
     let mut nodes = Vec::from_iter(catalog.store.nodes().map(|it| it.id));
-    nodes.retain(|it| *it != holder && node.is_none_or(|node| node == *it));
+    nodes.retain(|id| *id != holder && node.is_none_or(|node| node == *id));
     nodes.sort_by_key(|node| catalog.standbys().iter().filter(|it| it.node == *node).count());
     let (mut found, mut refusal) = (Vec::new(), "the swarm has no other node: join one".to_owned());
     for node in nodes {

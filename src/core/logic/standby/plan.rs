@@ -88,7 +88,7 @@ impl Plan {
         Self {
             is_needed: services
                 .iter()
-                .any(|it| store.tasks_of_service(it.id).any(|it| it.is_active())),
+                .any(|service| store.tasks_of_service(service.id).any(|task| task.is_active())),
             images: services.iter().map(|it| image(it)).collect(),
             is_reported: damage.is_none(),
             is_only_missing: source.is_none()

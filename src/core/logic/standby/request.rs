@@ -28,9 +28,9 @@ pub fn add_command(
     let Ok((holder, group)) = claimed_group(catalog, &name) else {
         return Ok(StandbyCommand::Add { name, node, settings, excluded: None });
     };
-    let existing = catalog.standbys().iter().find(|it| {
-        let is_named = node.is_none_or(|id| id == it.node || id == it.copied.holder);
-        is_named && it.covers(&name) && catalog.store.node(it.node).is_some()
+    let existing = catalog.standbys().iter().find(|standby| {
+        let is_named = node.is_none_or(|id| id == standby.node || id == standby.copied.holder);
+        is_named && standby.covers(&name) && catalog.store.node(standby.node).is_some()
     });
     let excluding =
         catalog.standbys().iter().find(|it| it.excludes(&name) && it.phase != Phase::Removing);

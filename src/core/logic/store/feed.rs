@@ -123,7 +123,8 @@ mod tests {
         }
 
         fn since(&self, index: u64) -> Result<Vec<Versions>, Lagged> {
-            let version = |it: &Option<Stored>| it.as_ref().map(|it| it.meta().version);
+            let version =
+                |stored: &Option<Stored>| stored.as_ref().map(|object| object.meta().version);
             let events = self.feed.since(index)?;
             Ok(events.map(|it| (it.index, version(&it.before), version(&it.after))).collect())
         }

@@ -46,8 +46,9 @@ fn may_mount(
         let sample = sample_task(service, if spec.mode.is_global() { 0 } else { slot });
         let task = Task { node: Some(node.id), service_labels: spec.labels.clone(), ..sample };
         let context = Context { task: &task, node: node.id, description: &node.description };
-        named_mounts(&spec.task)
-            .any(|it| template::expand(it.name, Some(&context)).is_ok_and(|it| it == name))
+        named_mounts(&spec.task).any(|mount| {
+            template::expand(mount.name, Some(&context)).is_ok_and(|expanded| expanded == name)
+        })
     };
     named_mounts(&spec.task).any(|mount| mount.name == name)
         || parse_volume_name(name, spec.name.as_str()).is_some_and(|it| it.0 == image_path)
@@ -101,9 +102,10 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
     for (node, _) in &view.nodes {
         for volume in node.description.volumes.iter().flatten() {
             let record = view.volumes.get(&volume.name);
-            let users = view.services.iter().filter(|it| {
-                may_mount(it, &it.spec, node, &volume.name, &volume.image_path)
-                    && record.is_none_or(|record| record.claim_of(it.spec.name.as_str()).is_none())
+            let users = view.services.iter().filter(|service| {
+                may_mount(service, &service.spec, node, &volume.name, &volume.image_path)
+                    && record
+                        .is_none_or(|record| record.claim_of(service.spec.name.as_str()).is_none())
             });
             let mut copy = unclaimed(&volume.name, node.id, &node.description.hostname);
             copy.services.extend(users.map(|service| service.spec.name.to_string()));
@@ -140,8 +142,8 @@ pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
         let names = paths.filter(|path| has_pin && may_hold_data(path)).chain(claimed);
         Some(Vec::from_iter(names.map(|name| (spec.name.to_string(), name))))
     };
-    Catalog::with_view(view, |it| {
-        view.tasks.iter().filter_map(|task| of_task(it, task)).flatten().collect()
+    Catalog::with_view(view, |catalog| {
+        view.tasks.iter().filter_map(|task| of_task(catalog, task)).flatten().collect()
     })
 }
 

@@ -65,7 +65,9 @@ pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
     mounts.find_map(|NamedMount { name, .. }| {
         let record = view.volumes.get(name).cloned().unwrap_or_default();
         let mut nodes = Vec::from_iter(view.nodes.iter().map(|(node, _)| node));
-        nodes.retain(|it| !record.is_released(it.id) && it.volume(name).is_some_and(|it| it.local));
+        nodes.retain(|node| {
+            !record.is_released(node.id) && node.volume(name).is_some_and(|volume| volume.local)
+        });
         let first = nodes.first()?.display_name();
         let hosts = nodes.iter().map(|node| node.display_name()).collect::<Vec<_>>().join(", ");
         if constraints.is_empty() && record.claims.is_empty() && nodes.len() > 1 {

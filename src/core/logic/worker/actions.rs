@@ -221,7 +221,7 @@ fn address_holders(tasks: &BTreeMap<TaskId, TaskMachine>) -> BTreeMap<NetworkAdd
         state.recorded_addresses.iter().map(|it| ((it.network, it.address), *id))
     });
     recorded
-        .chain(holding.flat_map(|(id, it)| addresses(it).map(|address| (address, *id))))
+        .chain(holding.flat_map(|(id, task)| addresses(task).map(|address| (address, *id))))
         .collect()
 }
 

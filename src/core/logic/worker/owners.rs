@@ -58,7 +58,8 @@ impl Owners {
     pub(super) fn hold_member(&self, state: &mut TaskMachine, now: Now) -> bool {
         let task = Arc::clone(&state.task);
         let mut owners = task.spec.sharing().joined().map(|name| (name, self.running(name, &task)));
-        let Some((name, owner)) = owners.find(|it| it.1.is_none_or(|it| it.is_starting_tunnel))
+        let Some((name, owner)) =
+            owners.find(|entry| entry.1.is_none_or(|owner| owner.is_starting_tunnel))
         else {
             return false;
         };

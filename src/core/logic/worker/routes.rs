@@ -71,9 +71,9 @@ impl Urgency {
 
     fn of_local_tasks(old: &[LocalTask], new: &[LocalTask]) -> Self {
         // Dynamic host ports are chosen among those that the table lacks.
-        let is_urgent = |it: &&LocalTask| {
-            let has_host_port = it.ports.iter().any(|port| port.mode == PublishMode::Host);
-            it.serving || it.fallback || !it.attached.is_empty() || has_host_port
+        let is_urgent = |task: &&LocalTask| {
+            let has_host_port = task.ports.iter().any(|port| port.mode == PublishMode::Host);
+            task.serving || task.fallback || !task.attached.is_empty() || has_host_port
         };
         if old == new {
             Self::None

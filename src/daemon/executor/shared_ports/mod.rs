@@ -152,7 +152,8 @@ impl SharedPorts {
                 PortFault::InUse => {
                     let sockets = find_sockets(key);
                     let on_all = sockets.iter().find(|it| it.address.is_unspecified());
-                    let on_one = sockets.iter().find(|it| key.ip.is_none_or(|ip| ip == it.address));
+                    let on_one =
+                        sockets.iter().find(|socket| key.ip.is_none_or(|ip| ip == socket.address));
                     match (is_shared, on_all, on_one) {
                         (true, None, Some(socket)) => {
                             let warning = self.describe(key, Some(*socket), true);

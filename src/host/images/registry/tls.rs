@@ -222,7 +222,9 @@ struct ClientCertificates(Vec<Arc<CertifiedKey>>);
 impl ResolvesClientCert for ClientCertificates {
     /// Chooses the first certificate from a CA that the server names, or else the first of all.
     fn resolve(&self, issuers: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        let is_accepted = |it: &CertificateDer<'_>| issuers.iter().any(|ca| contains_der(it, ca));
+        let is_accepted = |certificate: &CertificateDer<'_>| {
+            issuers.iter().any(|ca| contains_der(certificate, ca))
+        };
         self.0.iter().find(|client| client.cert.iter().any(is_accepted)).or(self.0.first()).cloned()
     }
 

@@ -170,7 +170,8 @@ impl Table {
     pub(super) fn installed<'a>(&'a self, rules: &[AcceptRule]) -> Vec<(&'a str, &'a Rule)> {
         let mut found = Vec::new();
         for chain in &self.chains {
-            let own = chain.rules.iter().filter(|it| rules.iter().any(|own| own.text == it.text));
+            let own =
+                chain.rules.iter().filter(|rule| rules.iter().any(|own| own.text == rule.text));
             found.extend(own.map(|rule| (chain.name.as_str(), rule)));
         }
         found

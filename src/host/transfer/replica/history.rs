@@ -73,7 +73,10 @@ impl Replica {
                 && before.members.contains_key(&name)
                 && self.tree(std::slice::from_ref(&name)).size()?.bytes > round.history_bytes;
             if is_large || round.started.0.saturating_sub(ended.0) > FORMER_MEMBER_AGE_MAX {
-                self.state.points.iter_mut().for_each(|it| it.data.retain(|it| *it != name));
+                self.state
+                    .points
+                    .iter_mut()
+                    .for_each(|point| point.data.retain(|member| *member != name));
                 self.save()?;
             }
         }

@@ -118,7 +118,7 @@ impl Sink for Applier<'_> {
                 let removed = self
                     .tree
                     .locate(&path)
-                    .and_then(|it| it.map_or(Ok(()), |it| it.change(&remove)));
+                    .and_then(|found| found.map_or(Ok(()), |entry| entry.change(&remove)));
                 removed.map_err(|error| self.tree.error("remove", &path, &error))
             }
             Change::EndOfPass => self.close_file(),

@@ -102,8 +102,8 @@ impl Content {
                 others.push(thread.spawn_scoped(scope, move || fill(start, part))?);
             }
             own.map_or(Ok(()), |(start, part)| fill(start, part))?;
-            others.into_iter().try_for_each(|it| {
-                it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            others.into_iter().try_for_each(|thread| {
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })
         })?;
         Ok(hashes)

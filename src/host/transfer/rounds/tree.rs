@@ -89,7 +89,8 @@ impl Tree {
     }
 
     pub(crate) fn open(&self, path: &[u8]) -> Result<Option<(File, fs::Metadata)>, PassError> {
-        let opened = self.locate(path).and_then(|it| it.map_or(Ok(None), |it| it.open()));
+        let opened =
+            self.locate(path).and_then(|found| found.map_or(Ok(None), |entry| entry.open()));
         opened.map_err(|error| self.error("open", path, &error))
     }
 

@@ -183,8 +183,9 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         is_damaged: true,
     };
     let encoded = messages.iter().map(postcard::to_stdvec).chain([postcard::to_stdvec(&state)]);
-    let lines = encoded
-        .map(|it| it.unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n");
+    let lines = encoded.map(|bytes| {
+        bytes.unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
+    });
     expect_test::expect_file!["../../../../tests/data/wire/standby-rounds.hex"]
         .assert_eq(&lines.collect::<String>());
 }

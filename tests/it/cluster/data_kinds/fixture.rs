@@ -134,7 +134,9 @@ impl Site {
     pub(super) fn remedy(&self, message: &str, verb: &str, name: &str) -> String {
         let name = self.expand(name);
         let mut commands = message.split("'skep ").skip(1).filter_map(|it| it.split('\'').next());
-        let found = commands.find(|it| it.starts_with(verb) && it.split(' ').any(|it| it == name));
+        let found = commands.find(|command| {
+            command.starts_with(verb) && command.split(' ').any(|word| word == name)
+        });
         found.unwrap_or_else(|| panic!("no 'skep {verb}' for {name} in: {message}")).to_owned()
     }
 

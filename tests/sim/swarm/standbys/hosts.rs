@@ -201,7 +201,8 @@ impl World {
             let is_read_only = self.is_read_only(holder);
             let disk = self.disk_of(holder)?;
             let restore = disk.restores.get_mut(&operation.name);
-            let restore = restore.filter(|it| it.step.is_none_or(|it| it == step));
+            let restore =
+                restore.filter(|restore| restore.step.is_none_or(|current| current == step));
             let restore = restore.ok_or_else(|| refusal(holder, "the changes are missing"))?;
             if is_read_only {
                 return Err(Failure::Unavailable(holder, "read-only file system".to_owned()));

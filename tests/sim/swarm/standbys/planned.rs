@@ -20,7 +20,7 @@ impl World {
             .disk_of(holder)?
             .replicas
             .get(name)
-            .filter(|it| it.promotion.is_some_and(|step| step < id));
+            .filter(|replica| replica.promotion.is_some_and(|step| step < id));
         let received = kept.ok_or_else(|| refusal(holder, "no history"))?.points.clone();
         self.check_writable(standby)?;
         let replica = self.take_replica(operation)?;
@@ -92,8 +92,10 @@ impl World {
             let holder = self.reference.store.standbys().first().map(|it| it.copied.holder);
             self.standbys.shutdown = holder.zip(Some(self.next_serial()));
         }
-        let leader =
-            self.machines.iter().position(|it| it.manager().is_some_and(|it| it.is_leader()));
+        let leader = self
+            .machines
+            .iter()
+            .position(|machine| machine.manager().is_some_and(|manager| manager.is_leader()));
         let Some(((node, token), leader)) = self.standbys.shutdown.zip(leader) else { return };
         self.step_node(leader, node::io::Input::Standby(Input::Shutdown { node, token }));
         self.check_last_rounds(leader, node, token);

@@ -93,7 +93,7 @@ fn primary_network_depends_on_published_ports() {
         (&Store::default(), &[][..], Ok(None)),
     ] {
         let network = network_for(store, ports);
-        assert_eq!(network.map(|it| it.map(|it| it.name.as_str())), name);
+        assert_eq!(network.map(|found| found.map(|network| network.name.as_str())), name);
     }
 }
 

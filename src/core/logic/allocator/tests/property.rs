@@ -114,7 +114,8 @@ impl Harness {
         let tasks =
             tasks.flat_map(|task| task.addresses.iter().map(|it| (Lease::Task(task.id), *it)));
         let services = self.store.services();
-        let vips = services.flat_map(|it| it.vips.iter().map(|vip| (Lease::Service(it.id), *vip)));
+        let vips = services
+            .flat_map(|service| service.vips.iter().map(|vip| (Lease::Service(service.id), *vip)));
         let mut holders: BTreeMap<(NetworkId, Ipv4Addr), Lease> = BTreeMap::new();
         for (holder, Address { network, address }) in tasks.chain(vips) {
             let subnet = self.store.network(network).unwrap().subnet;

@@ -14,17 +14,18 @@ use crate::model::volume_copy::BIND_LEVEL;
 
 impl Planner<'_> {
     fn is_configuration(&self, path: &str) -> bool {
-        let writes = |it: &Planned<'_>| {
-            it.binds
+        let writes = |service: &Planned<'_>| {
+            service
+                .binds
                 .iter()
-                .any(|bind| overlaps(bind, path) && writes_data_to(&it.new.task.spec, bind))
+                .any(|bind| overlaps(bind, path) && writes_data_to(&service.new.task.spec, bind))
         };
         let is_outside = |name: &str| self.services.iter().all(|it| it.new.name() != name);
         let mut records =
             self.catalog.records(path).into_iter().filter(|(inner, _)| overlaps(inner, path));
         !self.services.iter().any(writes)
-            && !records.any(|(_, it)| {
-                it.is_written && it.claims.iter().any(|claim| is_outside(&claim.service))
+            && !records.any(|(_, record)| {
+                record.is_written && record.claims.iter().any(|claim| is_outside(&claim.service))
             })
     }
 

@@ -126,8 +126,8 @@ impl<'a> Planner<'a> {
         let (catalog, subnet) = (self.catalog, self.context.subnet.parse().ok()?);
         subnets::route_holder(catalog.store, subnet).or_else(|| {
             let tasks = catalog.store.tasks();
-            let holders =
-                tasks.filter(|it| it.addresses.iter().any(|it| subnet.contains(it.address)));
+            let holders = tasks
+                .filter(|task| task.addresses.iter().any(|lease| subnet.contains(lease.address)));
             let node = holders.filter_map(|it| it.node).find(|it| catalog.is_down(*it))?;
             let name = catalog.node_name(node);
             Some(format!("addresses that node {name} keeps until it is back or removed"))

@@ -38,7 +38,7 @@ impl Placement<'_> {
     }
 
     fn has_new_volumes(&self) -> bool {
-        let is_new = |it: &Found<'_>| it.service.old.iter().all(|old| !old.mounts(&it.name));
+        let is_new = |data: &Found<'_>| data.service.old.iter().all(|old| !old.mounts(&data.name));
         self.members[0].is_compose() && !self.found.is_empty() && self.found.iter().all(is_new)
     }
 }
@@ -67,7 +67,9 @@ impl Planner<'_> {
                 .found
                 .iter()
                 .filter(|it| is_bind(&it.name) && !it.service.is_relative(&it.name));
-            paths.filter(|it| self.status(&it.name, node).is_some_and(|it| it.exists)).count()
+            paths
+                .filter(|path| self.status(&path.name, node).is_some_and(|status| status.exists))
+                .count()
         };
         let (is_local, is_prepared) = (
             placement.refers_to_host(),
@@ -85,8 +87,8 @@ impl Planner<'_> {
             let possible = with_data.filter(|other| other.is_open() && fits(other, *node)).count();
             let mut standbys =
                 self.catalog.standbys().iter().filter(|it| it.copied.holder == *node);
-            let is_holder =
-                standbys.any(|it| placement.found.iter().any(|data| it.covers(&data.name)));
+            let is_holder = standbys
+                .any(|standby| placement.found.iter().any(|data| standby.covers(&data.name)));
             Reverse((
                 is_holder,
                 count_prepared(*node),

@@ -39,8 +39,8 @@ impl Planner<'_> {
             let services = &mut rest.iter().map(|it| &*it.new.service);
             let names = [members[0].shared_names(), members[0].data()].concat();
             let group = Group::among(self.catalog, services, &names, None);
-            members.extend(rest.extract_if(.., |it| {
-                group.services().any(|member| member.id == it.new.service.id)
+            members.extend(rest.extract_if(.., |planned| {
+                group.services().any(|member| member.id == planned.new.service.id)
             }));
             self.label_group(&members);
             let size = if self.is_separated(&members) { 1 } else { members.len() };
@@ -96,8 +96,9 @@ impl Planner<'_> {
 
     /// Finds the nodes that have all existing data of the members.
     fn follow_data<'a>(&self, members: &[&'a Planned<'a>]) -> Placement<'a> {
-        let found =
-            members.iter().flat_map(|it| it.data().into_iter().map(|name| self.find(it, name)));
+        let found = members
+            .iter()
+            .flat_map(|member| member.data().into_iter().map(|name| self.find(member, name)));
         let mut placement = Placement {
             members: members.to_vec(),
             found: found.collect(),

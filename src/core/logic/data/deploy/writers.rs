@@ -177,8 +177,8 @@ const fn runs(spec: &ServiceSpec) -> bool {
 }
 
 fn has_same_image(a: &ServiceSpec, b: &ServiceSpec) -> bool {
-    let [a, b] =
-        [a, b].map(|it| Reference::parse(&it.task.container.image).ok().map(|it| it.name()));
+    let [a, b] = [a, b]
+        .map(|spec| Reference::parse(&spec.task.container.image).ok().map(|image| image.name()));
     a.is_some() && a == b
 }
 

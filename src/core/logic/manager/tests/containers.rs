@@ -55,20 +55,28 @@ fn a_container_lasts_until_its_definition_or_node_changes() {
     type Change = fn(&mut Swarm, &Task);
     let changes: [(&str, Change, bool); 6] = [
         ("crash", |it, task| it.report_task(task, TaskState::Failed), true),
-        ("restart", |it, _| it.0.update_service("web", |it| it.task.force_update += 1), true),
+        (
+            "restart",
+            |swarm, _| swarm.0.update_service("web", |spec| spec.task.force_update += 1),
+            true,
+        ),
         (
             "stop and start",
-            |it, _| {
+            |swarm, _| {
                 [true, false]
                     .into_iter()
-                    .for_each(|to| it.0.update_service("web", |it| it.stopped = to))
+                    .for_each(|to| swarm.0.update_service("web", |spec| spec.stopped = to))
             },
             true,
         ),
         ("update", |it, _| it.0.run("update web image=new"), false),
         (
             "recreate",
-            |it, _| it.0.update_service("web", |it| mark_recreated(&mut it.task.container.labels)),
+            |swarm, _| {
+                swarm
+                    .0
+                    .update_service("web", |spec| mark_recreated(&mut spec.task.container.labels))
+            },
             false,
         ),
         (

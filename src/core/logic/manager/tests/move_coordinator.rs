@@ -248,8 +248,8 @@ fn the_job_limit_does_not_delay_a_stopped_service() {
 #[test]
 fn a_full_disk_of_the_only_manager_does_not_restart_a_job() {
     let mut leader = Leader::in_phase(Phase::Committed);
-    let fail_a_write = |it: &mut Leader| {
-        ["full", "create web replicas=1"].into_iter().for_each(|line| it.swarm.0.run(line));
+    let fail_a_write = |leader: &mut Leader| {
+        ["full", "create web replicas=1"].into_iter().for_each(|line| leader.swarm.0.run(line));
     };
     leader.check(&[(Wait(0), "publish a"), (Change(fail_a_write), ""), (Done, "publish b")]);
 }

@@ -148,7 +148,11 @@ fn a_promotion_waits_for_the_lease_that_the_holder_has() {
         ("a shorter delay", |it| it.set_delay(Some(10)), 94),
         ("no delay", |it| it.set_delay(None), 94),
         ("a shorter grace period", |it| it.0.update_service("db", with_grace(0)), 94),
-        ("no mount", |it| it.0.update_service("db", |it| it.task.container.mounts.clear()), 94),
+        (
+            "no mount",
+            |swarm| swarm.0.update_service("db", |spec| spec.task.container.mounts.clear()),
+            94,
+        ),
         ("no service", Swarm::remove_database, 94),
         ("no node", Swarm::remove_holder, 94),
         (

@@ -195,7 +195,7 @@ impl Swarm {
     pub(super) fn placement(&self, service: &str) -> String {
         let tasks = self.0.tasks(service).into_iter().filter(|task| task.is_active());
         let places =
-            tasks.map(|it| it.node.map_or(it.status.err, |node| format!("pi{}", node.0.0)));
+            tasks.map(|task| task.node.map_or(task.status.err, |node| format!("pi{}", node.0.0)));
         places.collect::<Vec<_>>().join(" ")
     }
 
@@ -388,13 +388,13 @@ fn a_move_is_refused_or_aborted_if_the_tasks_could_not_follow() {
             "pi2 cannot run service db (scheduling constraints not satisfied)",
         ),
         (
-            |it| it.create("agent", &["data"], |spec| spec.mode = Mode::Global),
+            |swarm| swarm.create("agent", &["data"], |spec| spec.mode = Mode::Global),
             "service agent has a separate volume \"data\" on each node",
         ),
         (
-            |it| {
+            |swarm| {
                 let constraints = || vec!["node.hostname==pi2".to_owned()];
-                it.create("twin", &["data"], |spec| {
+                swarm.create("twin", &["data"], |spec| {
                     spec.task.placement.constraints = constraints()
                 });
             },

@@ -22,7 +22,9 @@ use crate::model::volume_move::{
 /// user.
 pub(crate) fn execute(tx: &mut Transaction<'_>, command: MoveCommand) -> Result<(), CommandError> {
     let find = |tx: &Transaction<'_>, id, phase: Option<Phase>| {
-        let matches = |it: &&VolumeMove| it.id == id && phase.is_none_or(|phase| it.phase == phase);
+        let matches = |record: &&VolumeMove| {
+            record.id == id && phase.is_none_or(|phase| record.phase == phase)
+        };
         let found = tx.data.moves().iter().find(matches).filter(|it| !it.phase.is_finished());
         found.cloned().ok_or(CommandError::OutOfSequence)
     };

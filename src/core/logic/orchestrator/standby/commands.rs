@@ -63,7 +63,9 @@ fn add(
         .partition(|it| tx.store.node(it.node).is_none());
     lost.iter().filter(|it| it.phase == Phase::Copying).for_each(|it| tx.set_standby(it.id, None));
     // After a promotion, the node that a script or a Compose file names is the holder.
-    existing.retain(|it| node.is_none_or(|node| node == it.node || node == it.copied.holder));
+    existing.retain(|standby| {
+        node.is_none_or(|node| node == standby.node || node == standby.copied.holder)
+    });
     // A further standby that only its node has reported needs that node's name.
     if existing.iter().any(|it| !it.is_unconfirmed) {
         existing.retain(|it| !it.is_unconfirmed || node == Some(it.node));

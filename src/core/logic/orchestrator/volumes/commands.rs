@@ -192,13 +192,15 @@ fn claim_bind(
 /// publish its copy either, only a release ends the move.
 fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     let lacks_volume = |id| tx.store.node(id).is_none_or(|node| node.lacks_volume(name));
-    let is_stranded = |it: &VolumeMove| {
+    let is_stranded = |volume_move: &VolumeMove| {
         // After a restore, the target may have a copy that a later move or an import has made.
-        let moved = Stamp::of_move(it.id, name).id;
-        let found = tx.data.reported(it.to, name).map(|volume| volume.stamp.id);
+        let moved = Stamp::of_move(volume_move.id, name).id;
+        let found = tx.data.reported(volume_move.to, name).map(|volume| volume.stamp.id);
         let has_other = found.is_some_and(|id| id != 0 && id != moved);
-        let is_unpublished = lacks_volume(it.to) || (is_bind(name) && found.is_none());
-        it.phase == Phase::Committed && lacks_volume(it.from) && (is_unpublished || has_other)
+        let is_unpublished = lacks_volume(volume_move.to) || (is_bind(name) && found.is_none());
+        volume_move.phase == Phase::Committed
+            && lacks_volume(volume_move.from)
+            && (is_unpublished || has_other)
     };
     let unpublished = tx.data.move_of(name).filter(|it| it.phase < Phase::Published);
     let Some(current) = unpublished.filter(|it| !is_stranded(it)) else {

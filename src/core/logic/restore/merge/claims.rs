@@ -92,9 +92,9 @@ impl Merge {
             let is_own = claim.service == task.service_name.as_str();
             let is_newer = !is_own || stamp.generation > record.generation;
             let (old, other, host) = (claim.node, claim.node_name, node.display_name());
-            let is_writer = |it: &&Arc<Task>| {
-                let service = self.store.service(it.service).filter(|_| it.is_active());
-                service.is_some_and(|service| claimed_data(&service.spec, it).contains(&name))
+            let is_writer = |task: &&Arc<Task>| {
+                let service = self.store.service(task.service).filter(|_| task.is_active());
+                service.is_some_and(|service| claimed_data(&service.spec, task).contains(&name))
             };
             let mut writers: Vec<_> =
                 self.store.tasks_of_node(old).filter(is_writer).cloned().collect();
@@ -200,8 +200,9 @@ impl Merge {
     /// A takeover confirms the copies of the node that it makes the only manager.
     fn is_usable(&self, node: &Node, mismatch: Option<Mismatch>) -> bool {
         let managers = self.store.nodes().filter(|it| it.manager.is_some());
-        mismatch
-            .is_none_or(|it| it == Mismatch::Unconfirmed && managers.map(|it| it.id).eq([node.id]))
+        mismatch.is_none_or(|mismatch| {
+            mismatch == Mismatch::Unconfirmed && managers.map(|manager| manager.id).eq([node.id])
+        })
     }
 
     /// Whether a node has returned with a newer copy of the task's data. Such a task does not show

@@ -417,9 +417,10 @@ impl Merge {
 
     /// Stops the tasks of the slot that wait for a node. A held service would keep them.
     fn stop_waiting(&mut self, task: &Task, state: &LocalState) {
-        let is_waiting = |it: &&Arc<Task>| {
-            let is_unplaced = it.node.is_none() || (it.node == task.node && !it.is_assigned());
-            is_unplaced && !state.tasks.iter().any(|own| own.id == it.id && own.is_active())
+        let is_waiting = |other: &&Arc<Task>| {
+            let is_unplaced =
+                other.node.is_none() || (other.node == task.node && !other.is_assigned());
+            is_unplaced && !state.tasks.iter().any(|own| own.id == other.id && own.is_active())
         };
         let tasks = self.store.tasks_of_service(task.service);
         let waiting = tasks.filter(|it| it.slot == task.slot).filter(is_waiting);

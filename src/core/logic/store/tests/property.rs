@@ -235,25 +235,27 @@ fn check_indexes(store: &Store, model: &Model) {
         }
         let network = NetworkId::new(n);
         let references =
-            |it: &Service| it.spec.task.networks.iter().any(|at| at.network == network);
+            |service: &Service| service.spec.task.networks.iter().any(|at| at.network == network);
         let found = services(store.services_using(ObjectId::Network(network)));
         assert_eq!(found, model.services(references));
         let secret = SecretId::new(n);
-        let references =
-            |it: &Service| it.spec.task.container.secrets.iter().any(|at| at.id == secret);
+        let references = |service: &Service| {
+            service.spec.task.container.secrets.iter().any(|at| at.id == secret)
+        };
         let found = services(store.services_using(ObjectId::Secret(secret)));
         assert_eq!(found, model.services(references));
         let config = ConfigId::new(n);
-        let references =
-            |it: &Service| it.spec.task.container.configs.iter().any(|at| at.id == config);
+        let references = |service: &Service| {
+            service.spec.task.container.configs.iter().any(|at| at.id == config)
+        };
         let found = services(store.services_using(ObjectId::Config(config)));
         assert_eq!(found, model.services(references));
         check_names(store, model, &name(n));
     }
     for host in 1..8 {
         let address = Ipv4Addr::new(10, 0, 0, host);
-        let holds = |it: &Task| it.addresses.iter().any(|lease| lease.address == address);
-        let is_vip = |it: &Service| it.vips.iter().any(|lease| lease.address == address);
+        let holds = |task: &Task| task.addresses.iter().any(|lease| lease.address == address);
+        let is_vip = |service: &Service| service.vips.iter().any(|lease| lease.address == address);
         let mut holders = model.tasks(holds);
         holders.extend(model.services(is_vip));
         let holder = store.lease(NetworkId::new(1), address).map(|lease| match lease {

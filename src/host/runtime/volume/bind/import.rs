@@ -108,7 +108,8 @@ impl Volumes {
     /// Replaces configuration that tasks may have mounted. The old files are set aside, unless they
     /// are an unchanged copy from the previous update.
     fn update_bind(&self, name: &str, staged: &Path, path: &Path) -> Result<(), RuntimeError> {
-        let [old, new] = [path, staged].map(|it| data_version::read(it).map(|it| it.digest));
+        let [old, new] =
+            [path, staged].map(|root| data_version::read(root).map(|version| version.digest));
         let last = new.and_then(|new| self.updated_binds.lock().insert(name.to_owned(), new));
         let aside = if path.is_dir() && staged.is_dir() {
             let modified =

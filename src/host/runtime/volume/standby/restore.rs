@@ -153,7 +153,7 @@ impl Volumes {
     /// The restore points that this node has of a volume or bind source, oldest first.
     pub(crate) fn restore_points(&self, name: &str) -> Vec<Point> {
         let mut points = self.find_replica(name).map(|it| it.state.points).unwrap_or_default();
-        points.retain(|it| it.data.iter().any(|it| it == name));
+        points.retain(|point| point.data.iter().any(|member| member == name));
         points
     }
 
@@ -213,8 +213,9 @@ impl Volumes {
 
     /// The newest copy that has the name in its history.
     fn find_replica(&self, name: &str) -> Option<Replica> {
-        let has_name =
-            |it: &Replica| it.state.points.iter().flat_map(|it| &it.data).any(|it| it == name);
+        let has_name = |replica: &Replica| {
+            replica.state.points.iter().flat_map(|point| &point.data).any(|member| member == name)
+        };
         self.replicas()
             .filter(|it| it.state.promotion.is_none() && has_name(it))
             .max_by_key(|it| it.state.id)

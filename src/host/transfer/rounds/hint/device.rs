@@ -33,7 +33,7 @@ impl Device {
         let path = fs::canonicalize(link).or(Err(Method::UnknownFileSystem))?;
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let options = fs::read_to_string(format!("/proc/fs/ext4/{name}/options"));
-        if !options.is_ok_and(|it| !it.lines().any(|it| it == "data=journal")) {
+        if !options.is_ok_and(|options| !options.lines().any(|line| line == "data=journal")) {
             return Err(Method::UnknownFileSystem);
         }
         let mount = mount_id(&name).ok_or(Method::UnknownFileSystem)?;

@@ -70,7 +70,9 @@ impl Hints {
         let marker = self.marker.as_ref();
         self.is_off = self.has_unrecorded_miss || marker.is_none_or(|it| it.exists());
         self.previous = self.current.take().or(self.previous);
-        self.traces.retain(|it| !self.is_off && it.1.as_ref().is_ok_and(|it| it.update().is_ok()));
+        self.traces.retain(|entry| {
+            !self.is_off && entry.1.as_ref().is_ok_and(|trace| trace.update().is_ok())
+        });
     }
 
     pub(crate) fn method(&self) -> Method {

@@ -144,9 +144,9 @@ impl<'a> LogWriter<'a> {
 
     /// The sectors that the log needs of this block of the current file, as bits.
     fn missing(&self, block: u32) -> u32 {
-        self.saved().filter(|it| block < it.blocks).map_or(0, |it| {
-            let group = it.sectors.get(block as usize / GROUP_BLOCKS);
-            !group.and_then(|it| it.get(block as usize % GROUP_BLOCKS)).unwrap_or(&0)
+        self.saved().filter(|it| block < it.blocks).map_or(0, |saved| {
+            let group = saved.sectors.get(block as usize / GROUP_BLOCKS);
+            !group.and_then(|masks| masks.get(block as usize % GROUP_BLOCKS)).unwrap_or(&0)
         })
     }
 

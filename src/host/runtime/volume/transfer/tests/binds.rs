@@ -249,8 +249,8 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
         target.put(file, "edited");
         ["b", "c"].into_iter().for_each(|it| import(&target, it, ImportMode::Update).unwrap());
         assert_eq!(target.listing(), ["data.replaced=edited", "data=c"]);
-        let [copy, original] =
-            [&target, &source].map(|it| version(it).map(|it| (it.digest, it.modified)));
+        let [copy, original] = [&target, &source]
+            .map(|node| version(node).map(|found| (found.digest, found.modified)));
         assert_eq!((target.stamp(), copy), (Some(stamp), original));
         assert_ne!(version(&target).unwrap().digest, first.digest);
 
