@@ -261,6 +261,20 @@ mod tests {
     }
 
     #[test]
+    fn an_update_without_labels_keeps_the_claims_of_binds_that_stay() {
+        let bind = |source| json!({"Mounts": [{"Type": "bind", "Source": source, "Target": "/d"}]});
+        let mut current = parse(request(bind("/srv/data"), &[], &[])).unwrap();
+        current.labels.insert("skep.data.bind.0".to_owned(), "/srv/data".to_owned());
+        for (source, expected) in [("/srv/data/", Some("/srv/data")), ("/srv/other", None)] {
+            let body = request(bind(source), &[], &[]);
+            let mut spec = serde_json::from_value(body.clone()).unwrap();
+            let sent = serde_json::from_value(body).unwrap();
+            extensions::preserve(&mut spec, &sent, &current, ApiVersion(46));
+            assert_eq!(spec.labels.get("skep.data.bind.0").map(String::as_str), expected);
+        }
+    }
+
+    #[test]
     fn an_update_keeps_the_options_that_its_client_does_not_know() {
         let current = parse(request(all_options(), &[], &[])).unwrap();
         let update = |version, container| {

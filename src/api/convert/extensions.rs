@@ -9,7 +9,9 @@ use crate::api::version::{API_VERSION, ApiVersion};
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::extensions::{PortExtensions, ServiceExtensions};
 use crate::model::engine::service::{self as json, PortConfig};
+use crate::model::local_data::DataLabels;
 use crate::model::network::Network;
+use crate::model::protocol::delivery::clean_path;
 use crate::model::service::ServiceSpec;
 
 /// The API version that added seccomp, AppArmor and `NoNewPrivileges` to `Privileges`.
@@ -36,6 +38,7 @@ pub(crate) fn preserve(
     current: &ServiceSpec,
     version: ApiVersion,
 ) {
+    preserve_bind_claims(request, current);
     let current = super::service::spec(current, API_VERSION);
     request.stopped = sent.stopped.unwrap_or(current.stopped);
     request.schedule = sent.schedule.clone().unwrap_or(current.schedule);
@@ -54,6 +57,24 @@ pub(crate) fn preserve(
         let old = current.endpoint_spec.unwrap_or_default().ports;
         preserve_ports(&mut endpoint.ports, &sent.endpoint_spec.ports, old);
     }
+}
+
+/// Keeps a service with the host paths that it still mounts. `docker stack deploy` replaces all
+/// labels, and with them the claims.
+fn preserve_bind_claims(request: &mut json::ServiceSpec, current: &ServiceSpec) {
+    let Some(container) = &request.task_template.container_spec else { return };
+    if !DataLabels::read(&request.labels).binds.is_empty() {
+        return;
+    }
+    let is_mounted = |path: &String| {
+        container.mounts.iter().any(|mount| {
+            let driver = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
+            let source = driver.and_then(|it| it.options.get("device")).unwrap_or(&mount.source);
+            source.starts_with('/') && clean_path(source) == *path
+        })
+    };
+    let binds = DataLabels::read(&current.labels).binds.into_iter().filter(is_mounted).collect();
+    DataLabels { binds, ..DataLabels::default() }.write(&mut request.labels);
 }
 
 /// Keeps the fixed address on each network that `request` names by its ID or its name.
