@@ -2,7 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
-/// Copy files between the local file system and a running container on any node
+/// Copy files between the local file system and a container on any node
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(
     subcommand,
