@@ -26,12 +26,13 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 32] = [
+pub(crate) static PAGES: [Page; 33] = [
     page!("first-cluster"),
     page!("two-machines"),
     page!("https"),
     page!("dead-node"),
     page!("offsite-backup"),
+    page!("unattended"),
     page!("remote-deploy"),
     page!("install"),
     page!("upgrading"),

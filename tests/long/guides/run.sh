@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the commands and files of the task guides in src/docs, and checks what the guides promise.
 #   usage: sudo tests/long/guides/run.sh [GUIDE…]          SKEP names a binary. VERBOSE=1 prints all output.
-#   GUIDE is one of: first-cluster two-machines https dead-node offsite-backup remote-deploy (default: all)
+#   GUIDE is one of: first-cluster two-machines https dead-node offsite-backup unattended remote-deploy (default: all)
 #
 # Each guide has a script in tests/long/guides, which fails unless it has used every fenced block of the
 # guide. The machines have the guides' names and addresses, on a bridge without an uplink. Their
@@ -18,9 +18,10 @@ set -euo pipefail
 . tests/long/guides/https.sh
 . tests/long/guides/dead-node.sh
 . tests/long/guides/offsite-backup.sh
+. tests/long/guides/unattended.sh
 . tests/long/guides/remote-deploy.sh
 
-guides=(first-cluster two-machines https dead-node offsite-backup remote-deploy)
+guides=(first-cluster two-machines https dead-node offsite-backup unattended remote-deploy)
 
 # Prints a block with all differences between the guides and what the test runs.
 substitute() {
@@ -29,7 +30,10 @@ substitute() {
   text=${text//'SWMTKN-1-…'/${join_token:-}}
   # The machines have no systemd. This command also restarts the daemon.
   text=${text//'systemctl restart skep'/skep upgrade /usr/bin/skep}
-  # The job runs every minute instead of at night.
+  text=${text//'https://hc.example.net'/$receiver}
+  # The cron jobs run every minute.
+  text=${text//'*/5 * * * * root'/* * * * * root}
+  text=${text//'32 4 * * * root'/* * * * * root}
   text=${text//'30 3 * * * root'/* * * * * root}
   printf '%s\n' "$text"
 }
@@ -46,6 +50,7 @@ for guide; do
   case $guide in
   https) need_packages caddy:caddy pebble:pebble && need_conda traefik 'traefik>=3' traefik ;;
   offsite-backup) need_packages restic:restic cron:cron ;;
+  unattended) need_packages python3:python3 cron:cron ;;
   remote-deploy) need_packages buildah:buildah ;;
   esac
 done

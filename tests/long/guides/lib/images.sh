@@ -14,14 +14,15 @@ push_image() {
   rm -r "$root" "$root".{tar,parts}
 }
 
+# usage: push_nginx [PAGE [COMMAND]]
 push_nginx() {
   local root=$work/images/nginx
   install_programs "$root" /usr/sbin/nginx
   mkdir -p "$root"/{etc/nginx,var/lib/nginx,usr/share/nginx/html}
-  echo 'Welcome to nginx!' >"$root/usr/share/nginx/html/index.html"
+  echo "${1:-Welcome to nginx!}" >"$root/usr/share/nginx/html/index.html"
   echo 'user root; daemon off; pid /tmp/pid; events {} http { access_log off; server { root /usr/share/nginx/html; } }' \
     >"$root/etc/nginx/nginx.conf"
-  push_image nginx:alpine '{"Cmd": ["/usr/sbin/nginx"], "Env": ["PATH=/bin"], "StopSignal": "SIGQUIT"}'
+  push_image nginx:alpine '{"Cmd": ["'"${2:-/usr/sbin/nginx}"'"], "Env": ["PATH=/bin"], "StopSignal": "SIGQUIT"}'
 }
 
 push_postgres() {
