@@ -1,6 +1,6 @@
 //! The table of tasks: `service ps` and `node ps`.
 
-use crate::base::collections::BTreeMap;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::client::{Client, encode};
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::table::natural_cmp;
@@ -43,13 +43,21 @@ pub(crate) struct NameResolver<'a> {
     resolve: bool,
     services: BTreeMap<String, String>,
     nodes: BTreeMap<String, String>,
+    /// The IDs of those of `nodes` that are down.
+    down: BTreeSet<String>,
 }
 
 impl<'a> NameResolver<'a> {
     /// If `resolve` is false, ids are returned unchanged.
     #[must_use]
     pub(crate) fn new(client: &'a Client, resolve: bool) -> Self {
-        Self { client, resolve, services: BTreeMap::new(), nodes: BTreeMap::new() }
+        Self {
+            client,
+            resolve,
+            services: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            down: BTreeSet::new(),
+        }
     }
 
     /// Caches the names from a list of local tasks, so that no manager needs to be queried.
@@ -75,13 +83,27 @@ impl<'a> NameResolver<'a> {
         if !self.resolve || id.is_empty() {
             return id.to_owned();
         }
-        let client = self.client;
-        let name = || match client.get::<Node>(&format!("/nodes/{}", encode(id))) {
-            Ok(node) if !node.spec.name.is_empty() => node.spec.name,
-            Ok(node) if !node.description.hostname.is_empty() => node.description.hostname,
-            _ => id.to_owned(),
-        };
-        self.nodes.entry(id.to_owned()).or_insert_with(name).clone()
+        self.look_up_node(id).clone()
+    }
+
+    fn look_up_node(&mut self, id: &str) -> &String {
+        self.nodes.entry(id.to_owned()).or_insert_with(|| {
+            let node: Node = self.client.get(&format!("/nodes/{}", encode(id))).unwrap_or_default();
+            if node.status.state == "down" {
+                self.down.insert(id.to_owned());
+            }
+            let mut names = [node.spec.name, node.description.hostname].into_iter();
+            names.find(|name| !name.is_empty()).unwrap_or_else(|| id.to_owned())
+        })
+    }
+
+    /// Whether the task's last reported state is stale, because its node is down.
+    fn is_lost(&mut self, task: &Task) -> bool {
+        if has_ended(task) || task.node_id.is_empty() {
+            return false;
+        }
+        self.look_up_node(&task.node_id);
+        self.down.contains(&task.node_id)
     }
 
     pub(crate) fn find_task(&self, id: &str) -> Option<Task> {
@@ -141,7 +163,7 @@ fn precedence(task: &Task) -> u8 {
     }
 }
 
-fn has_ended(task: &Task) -> bool {
+pub(super) fn has_ended(task: &Task) -> bool {
     let state = task.status.state.as_str();
     matches!(state, "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned")
 }
@@ -179,16 +201,18 @@ fn task_row(
         text => format!("\"{text}\""),
     };
     let age = age::ago(&task.status.timestamp, now).to_lowercase();
+    let state = if names.is_lost(task) {
+        "Lost (node is down)".to_owned()
+    } else {
+        format!("{} {age}{}", capitalize(&task.status.state), state_suffix(task, now))
+    };
     row([
         ("ID", if short_ids { short_id(&task.id) } else { task.id.clone() }),
         ("Name", name),
         ("Image", if trunc { strip_digest(image).to_owned() } else { image.to_owned() }),
         ("Node", names.node(&task.node_id)),
         ("DesiredState", capitalize(&task.desired_state)),
-        (
-            "CurrentState",
-            format!("{} {age}{}", capitalize(&task.status.state), state_suffix(task, now)),
-        ),
+        ("CurrentState", state),
         ("Error", error),
         ("Ports", ports(&task.status.port_status.ports)),
     ])

@@ -54,6 +54,28 @@ fn stop_run_and_down_follow_the_data_through_a_power_cut() {
 }
 
 #[test]
+fn no_listing_shows_a_running_task_on_a_node_that_is_down() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let (manager, worker) = (&cluster.nodes[0], cluster.id(1));
+    let file = "\n  db: {<<: *box, deploy: {placement: {constraints: [node.role==worker]}}}";
+    let project = Project::new(manager, file);
+    project.ok("up -d");
+    cluster.set_link(1, "down");
+    cluster.wait_state(0, 1, "down");
+    let run = |line: &str| manager.ok(&line.split(' ').collect::<Vec<_>>());
+    for line in ["service ps app_db", "stack ps --no-resolve app", &format!("node ps {worker}")] {
+        let states = run(&format!("{line} --format {{{{.CurrentState}}}}"));
+        assert!(states.contains("Lost (node is down)") && !states.contains("Running"), "{states}");
+    }
+    assert_eq!(project.states(), "db=created");
+    assert_eq!(run("ps -q"), "");
+    assert_eq!(run("service ls --format {{.Replicas}}"), "0/1");
+    cluster.set_link(1, "up");
+    cluster.wait_state(0, 1, "ready");
+    assert!(!run("service ps app_db").contains("Lost"));
+}
+
+#[test]
 fn up_uses_a_workers_image_only_if_the_registry_knows_its_digest() {
     let host = format!("{}:5000", address(0));
     let start = |_| Node::start_with(&["--insecure-registry", &host]);
