@@ -416,3 +416,42 @@ fn up_warns_of_a_port_on_an_unknown_address() {
     let output = project.exits(0, "up --dry-run").err;
     assert!(output.contains("port 81 is open only") && !output.contains("port 82"), "{output}");
 }
+
+#[test]
+fn a_rolled_back_update_names_its_health_check() {
+    let node = Node::swarm();
+    let file = |status: u8| {
+        format!(
+            "
+  web:
+    <<: *box
+    healthcheck: {{test: 'echo no db; exit {status}', interval: 200ms, retries: 1}}
+    deploy: {{update_config: {{failure_action: rollback, order: start-first}}}}"
+        )
+    };
+    let project = Project::new(&node, &file(0));
+    let path = project.path("compose.yaml").display().to_string();
+    let deploy =
+        ["stack", "deploy", "--detach=false", "--resolve-image=never", "-c", &path, "site"];
+    node.ok(&deploy);
+    project.ok("up -d --wait");
+    project.write(&file(1));
+    let update = ["service", "update", "-q", "--health-cmd", "echo no db; exit 1", "site_web"];
+    for output in [node.fails(&deploy), project.exits(1, "up -d"), node.skep(&update)] {
+        assert!(output.err.contains("check exited with 1: no db"), "{output:?}");
+    }
+    node.wait("the cause in the history", || {
+        let tasks = node.ok(&[
+            "service",
+            "ps",
+            "--no-trunc",
+            "--format",
+            "{{.CurrentState}} {{.Error}}",
+            "app_web",
+        ]);
+        tasks
+            .lines()
+            .any(|task| task.starts_with("Shutdown") && task.contains("no db"))
+            .then_some(())
+    });
+}

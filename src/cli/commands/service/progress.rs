@@ -19,6 +19,7 @@ use crate::cli::commands::tasks::NameResolver;
 use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
+use crate::cli::output::age::parse_micros;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
@@ -108,7 +109,26 @@ fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError
 
 /// The task whose failure paused the service's update or rolled it back.
 pub(crate) fn failed_task(client: &Client, service: &Service) -> Option<Task> {
-    NameResolver::new(client, false).find_task(service.failed_task()?)
+    if let Some(id) = service.failed_task() {
+        return NameResolver::new(client, false).find_task(id);
+    }
+    service.update_status.as_ref().filter(|update| update.state == "rollback_completed")?;
+    let path = Filters::default().with("service", &service.id).append_to("/tasks").ok()?;
+    let tasks: Vec<Task> = client.get(&path).ok()?;
+    rollback_cause(service, &Vec::from_iter(&tasks)).cloned()
+}
+
+/// The newest of the service's `tasks` that failed with the spec that a completed rollback has
+/// replaced. Docker's status message names that task only until the rollback completes.
+pub(crate) fn rollback_cause<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
+    let update =
+        service.update_status.as_ref().filter(|update| update.state == "rollback_completed")?;
+    let started = parse_micros(update.started_at.as_deref()?);
+    let created = |task: &&Task| parse_micros(&task.created_at);
+    let earlier = tasks.iter().copied().filter(|task| created(task) < started);
+    let replaced = &earlier.clone().max_by_key(created)?.spec;
+    let has_failed = |task: &Task| !task.status.err.is_empty() || task.status.state == "complete";
+    earlier.filter(|task| task.spec == *replaced && has_failed(task)).max_by_key(created)
 }
 
 /// The lines currently on screen.

@@ -136,7 +136,9 @@ impl<'a> Rollout<'a> {
             };
             let had_failed = progress.failure.is_some();
             progress.step(now, service, snapshot);
+            let is_update_failure = progress.update_failure(service).is_some();
             if let Some(failure) = progress.failure.as_mut().filter(|_| !had_failed)
+                && is_update_failure
                 && let Some(task) = service::progress::failed_task(&ctx.client, service)
             {
                 failure.push_str(&format!("; {}", progress::describe(&task, service)));

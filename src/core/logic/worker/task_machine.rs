@@ -501,7 +501,12 @@ impl TaskMachine {
         let (state, message, err) = if unhealthy && self.task.desired <= TaskState::Complete {
             failed(self.unhealthy_err(exit.code))
         } else if stop_requested {
-            (TaskState::Shutdown, "shutdown", self.stop_err())
+            let mut err = self.stop_err();
+            // The failed health check may be the only record of why an update was rolled back.
+            if err.is_empty() && self.status.is_unhealthy() {
+                err.clone_from(&self.status.err);
+            }
+            (TaskState::Shutdown, "shutdown", err)
         } else if exit.shim_lost {
             failed(ERR_SHIM_LOST.to_owned())
         } else if exit.code == 0 {

@@ -125,17 +125,17 @@ impl Watch {
                 "rollback_started" => {
                     self.saw_update = true;
                     self.is_rolling_back = true;
-                    if self.rollback.is_none() && !status.message.is_empty() {
-                        self.rollback = Some(format!("rollback: {}", status.message));
-                        self.outcome_messages
-                            .extend(snapshot.failed.iter().map(|task| describe(task, snapshot)));
-                    }
+                    self.report_rollback(&status.message, snapshot);
                 }
                 "paused" => return Some(self.on_paused("update", &status.message, snapshot)),
                 "rollback_paused" => {
                     return Some(self.on_paused("rollback", &status.message, snapshot));
                 }
                 "completed" | "rollback_completed" if self.saw_update || is_settled(snapshot) => {
+                    // A rollback that keeps the old tasks completes between two polls.
+                    if snapshot.failed.is_some() {
+                        self.report_rollback(&status.message, snapshot);
+                    }
                     return Some(self.on_completed(snapshot));
                 }
                 _ => {}
@@ -177,6 +177,14 @@ impl Watch {
             (false, None) => {}
         }
         None
+    }
+
+    fn report_rollback(&mut self, message: &str, snapshot: &ServiceSnapshot) {
+        if self.rollback.is_none() && !message.is_empty() {
+            self.rollback = Some(format!("rollback: {message}"));
+            self.outcome_messages
+                .extend(snapshot.failed.iter().map(|task| describe(task, snapshot)));
+        }
     }
 
     fn on_paused(

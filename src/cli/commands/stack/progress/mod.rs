@@ -223,7 +223,7 @@ impl Progress {
             self.completed || (up_for >= Some(needed) && !may_roll_back && !must_complete);
     }
 
-    fn update_failure(&self, service: &Service) -> Option<String> {
+    pub(super) fn update_failure(&self, service: &Service) -> Option<String> {
         let status = service.update_status.as_ref()?;
         let is_rollback = self.is_written && status.state.starts_with("rollback");
         (status.state == "paused" || is_rollback).then(|| status.message.clone())
