@@ -219,3 +219,16 @@ fn containers_on_a_bridge_network_find_each_other() {
         "10.77.0.9"
     );
 }
+
+#[test]
+fn a_volume_name_may_have_one_letter() {
+    let node = Node::swarm();
+    let file =
+        "\n  db: {<<: *box, volumes: ['d:/d:ro', 'e:/e']}\nvolumes: {d: {external: true}, e: }";
+    let project = crate::compose::Project::new(&node, file);
+    node.ok(&["run", "--rm", "-v", "d:/data", "busybox:1", "touch", "/data/file"]);
+    assert_eq!(project.ok("run --rm db ls /d"), "file");
+    node.ok(&["volume", "create", "c"]);
+    assert_eq!(node.ok(&["volume", "ls", "-q"]), "app_e\nc\nd");
+    node.ok(&["volume", "rm", "c"]);
+}

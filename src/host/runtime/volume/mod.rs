@@ -513,11 +513,6 @@ fn is_empty(volume_dir: &Path) -> Result<bool, RuntimeError> {
 }
 
 fn check_name(name: &str) -> Result<(), RuntimeError> {
-    if name.len() < 2 {
-        return Err(RuntimeError::Volume(format!(
-            "create {name}: volume name is too short, names should be at least two alphanumeric characters"
-        )));
-    }
     let first = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-'));
     if !first || !rest || name.len() > NAME_BYTES_MAX - 1 {

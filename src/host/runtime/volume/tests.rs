@@ -111,7 +111,7 @@ fn create_list_and_remove() {
     volumes.remove("data", || Ok(Vec::new())).unwrap();
     let err = volumes.remove("data", || Ok(Vec::new())).unwrap_err().to_string();
     assert_eq!(err, "get data: no such volume");
-    for bad in ["x", "", "../x", "a/b", ".hidden", "a b"] {
+    for bad in [".", "", "../x", "a/b", ".hidden", "a b"] {
         assert!(volumes.create(bad, &labels, &Labels::new()).is_err(), "{bad}");
     }
     std::fs::remove_dir_all(root).unwrap();
