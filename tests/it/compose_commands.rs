@@ -209,3 +209,31 @@ fn attached_up_retries_a_service_while_its_dependency_starts() {
     let project = Project::new(&node, &format!("\n  db: *box\n  web: {{<<: *box, {web}}}"));
     assert!(project.ok("up web").contains("web-1 exited with code 0"));
 }
+
+#[test]
+fn down_and_stop_do_not_wait_for_a_service_that_another_command_starts() {
+    let node = Node::swarm();
+    // `slow` holds up the command until the test creates a file.
+    let project = Project::new(
+        &node,
+        "
+  web: *box
+  slow:
+    <<: *box
+    command: sh -c 'until rm /gate/open; do sleep 0.1; done'
+    volumes: ['./gate:/gate']
+    stop_signal: SIGCONT
+    stop_grace_period: 5m",
+    );
+    for line in ["down", "stop"] {
+        project.ok("up -d");
+        let mut child = project.command(line).stderr(Stdio::piped()).spawn().unwrap();
+        node.wait("web to stop", || node.ok(&["ps", "-qf", "name=web"]).is_empty().then_some(()));
+        project.ok("up -d web");
+        fs::write(project.path("gate/open"), "").unwrap();
+        assert!(node.wait(line, || child.try_wait().unwrap()).success());
+        let printed = std::io::read_to_string(child.stderr.take().unwrap()).unwrap();
+        assert!(printed.contains("has started service app_web meanwhile"), "{printed}");
+        assert_eq!(project.ok("ps --services"), "web");
+    }
+}

@@ -111,7 +111,7 @@ pub(super) fn list_removals(client: &Client, stack: &str) -> Result<Vec<Removal>
 }
 
 /// Waits for the tasks of the removed or stopped services whose IDs `is_removed` accepts. It warns of
-/// those on nodes that are down, which cannot report.
+/// those on nodes that are down, which cannot report, and of services that have started meanwhile.
 pub(super) fn wait_until_stopped(
     ctx: &mut Context,
     stack: &str,
@@ -121,9 +121,23 @@ pub(super) fn wait_until_stopped(
     loop {
         let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", stack)?;
         let nodes: Vec<Node> = ctx.client.get("/nodes")?;
-        let live = tasks.iter().filter(|it| is_removed(&it.service_id) && !has_ended(it));
+        let mut started: Vec<Service> = cluster::list(&ctx.client, "/services", stack)?;
+        started.retain(|service| is_removed(&service.id) && !service.spec.stopped);
+        let stays = |task: &Task| {
+            task.desired_state != "shutdown"
+                && started.iter().any(|service| service.id == task.service_id)
+        };
+        let live = tasks
+            .iter()
+            .filter(|task| is_removed(&task.service_id) && !has_ended(task) && !stays(task));
         let mut busy = nodes.iter().filter(|node| live.clone().any(|it| it.node_id == node.id));
         if busy.clone().all(|node| node.status.state == "down") {
+            for Service { spec, .. } in &started {
+                ctx.print_error(&format!(
+                    "WARNING: another command has started service {} meanwhile, so it keeps running",
+                    spec.name
+                ))?;
+            }
             return busy.try_for_each(|node| {
                 let name = &node.description.hostname;
                 ctx.print_error(&format!(
