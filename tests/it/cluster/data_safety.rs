@@ -317,3 +317,24 @@ fn a_forced_cluster_creates_no_data_that_an_absent_node_may_have() {
     run(manager, &remedy);
     run(manager, &deploy);
 }
+
+#[test]
+fn a_service_that_is_renamed_after_its_removal_is_told_of_its_image_volume() {
+    let node = Node::swarm();
+    run(&node, &format!("{} --detach=false", prepare_stack(&node, "")));
+    run(&node, "stack rm --detach=false app");
+    let project = crate::compose::Project::new(&node, "\n  renamed: {image: 'db:1'}\n  web: *box");
+    let warnings =
+        || project.exits(0, "up -d").err.matches("mount 'app_db_db-data_1:/db/data'").count();
+    assert_eq!([warnings(), warnings()], [1, 0]);
+    project.write(
+        "
+  renamed: {image: 'db:1', volumes: ['app_db_db-data_1:/db/data']}
+  second: {image: 'db:1'}
+volumes: {app_db_db-data_1: {external: true}}",
+    );
+    assert_eq!(warnings(), 0);
+    node.wait("a start on the old data", || {
+        (project.ok("exec -T renamed cat /db/data/starts") == "started started").then_some(())
+    });
+}

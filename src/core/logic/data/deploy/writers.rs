@@ -1,8 +1,8 @@
 //! Reports a service that seems to be another one under a new name: it would write beside that one,
 //! or leave its data behind. The other one is an orphan of the stack, or runs the same image outside it.
 //!
-//! After `stack rm`, a service with a new name is a new service. Outside the stack, the deploy only
-//! warns if the service has another name and command, as a backup job has. It also only warns of an
+//! If the other service is already removed, the deploy only warns. Outside the stack, it only warns
+//! if the service has another name and command, as a backup job has. It also only warns of an
 //! absolute bind beside separate data, such as a common download directory, and for `skep run`.
 
 use super::service::{Definition, Planned, Source};
@@ -23,6 +23,7 @@ impl Planner<'_> {
                 self.left_behind(service, orphan).or_else(|| self.second_writer(service, orphan));
             message.inspect(|it| service.refuse(it));
         }
+        self.check_removed_services(service);
         let spec = service.new.spec();
         let starts = runs(spec) && service.old.iter().all(|old| !runs(old.spec()));
         for other in self.catalog.store.services().filter(|it| starts && runs(&it.spec)) {
@@ -94,6 +95,33 @@ impl Planner<'_> {
              '{name}:{target}'{kind} and deploy with --prune, or run 'skep service rm {old}' first to \
              start empty"
         ))
+    }
+
+    /// Warns if a new service starts empty at a path at which a removed service of its stack has
+    /// left an image volume or an anonymous volume.
+    fn check_removed_services(&self, service: &Planned<'_>) {
+        let stack = service.new.spec().labels.get(LABEL_NAMESPACE);
+        let Some(stack) = stack.filter(|_| service.old.is_none()) else { return };
+        for (name, record) in self.catalog.records(&format!("{stack}_")) {
+            for old in record.claims.iter().map(|claim| claim.service.as_str()) {
+                let is_user =
+                    |other: &Planned<'_>| other.new.name() == old || other.new.mounts(&name);
+                if let Some((path, _)) = parse_volume_name(&name, old)
+                    && self.catalog.service(old).is_none()
+                    && !self.services.iter().any(is_user)
+                    && service
+                        .new
+                        .source_at(&path)
+                        .is_some_and(|new| self.starts_empty(service, &new))
+                    && self.may_have_content(&name)
+                {
+                    service.warn(&format!(
+                        "{path} starts empty, while the data of the removed service {old} is kept: if \
+                         this is its new name, mount '{name}:{path}' as an external volume"
+                    ));
+                }
+            }
+        }
     }
 
     /// The node on which `other` writes to the data, if the service could reach it there.
