@@ -13,6 +13,12 @@ pub struct Check {
     /// daemon.json)
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
+    /// with --cluster: the output format, "table" (default) or "json"
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// with --cluster: also fail for every problem that the dashboard lists
+    #[argh(switch)]
+    pub strict: bool,
 }
 
 /// Upgrade skep on this host or on all nodes, without interrupting containers or connections

@@ -10,6 +10,7 @@ pub(crate) mod dial_stdio;
 pub(crate) mod disk_usage;
 pub(crate) mod events;
 pub mod exec;
+mod health;
 pub mod host;
 pub mod image;
 mod image_history;

@@ -223,16 +223,15 @@ fn state_has_only_allowed_fields_and_is_polled_once_for_all_pages() {
     let mut pages: Vec<_> = (0..10).map(|_| dashboard.open("state")).collect();
     for page in &mut pages {
         let state = read_state(page, |state| {
-            ["/workload", "/usage/n1", "/warnings", "/events/0"]
-                .iter()
-                .all(|it| state.pointer(it).is_some())
+            ["/workload", "/usage/n1", "/events/0"].iter().all(|it| state.pointer(it).is_some())
+                && state["usage"]["n1"]["health"]["level"] == "warn"
         });
         let service = &state["workload"]["services"][0];
         assert_eq!([&service["stack"], &service["image"]], ["shop", "web:1"]);
         assert_eq!(service["update"]["updated"], 1);
         assert_eq!(state["workload"]["tasks"].as_array().unwrap().len(), 3);
         assert_eq!(state["usage"]["n1"]["memoryUsed"], 7);
-        assert_eq!(state["warnings"], json!({"n1": ["port 53"]}));
+        assert_eq!(state["usage"]["n1"]["health"]["reason"], "Port 53.");
         assert_eq!(state["events"][0]["attributes"], json!({"name": "web.1.t1"}));
     }
     // The mock ends each event stream, which adds one poll per second.

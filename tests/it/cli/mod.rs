@@ -2,6 +2,7 @@
 //!
 //! [`docker`] compares it with the Docker CLI on a real node.
 
+mod cluster_check;
 mod dashboard;
 mod diagnostics;
 mod docker;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::{Cluster, address};
+use crate::compose::Project;
 use crate::node::{Node, quoted_skep, run_checked};
 use crate::trust::Clocks;
 
@@ -208,6 +209,36 @@ fn check_without_a_quorum_still_checks_the_remaining_nodes() {
     expect_check(&cluster.nodes[0], 2, &expected);
     cluster.nodes[1].start_daemon();
     cluster.wait_state(0, 1, "ready");
+}
+
+#[test]
+fn strict_check_passes_an_ordinary_cluster_and_fails_a_crash_loop() {
+    let (cluster, _name_server) = swarm(vec![Node::start(), Node::start()], "manager");
+    let manager = &cluster.nodes[0];
+    let services = "
+  web: {<<: *box, ports: ['80:80'], depends_on: {job: {condition: service_completed_successfully}}}
+  job: {<<: *box, command: 'true'}
+  spare: *box";
+    let project = Project::new(manager, services);
+    project.ok("up -d");
+    project.ok("stop spare");
+    project.exits(1, "run spare false");
+    let services_rows = || {
+        let output = manager.skep(&["check", "--cluster", "--strict"]);
+        let rows = output.out.lines().filter(|row| row.starts_with("services"));
+        (output.code, rows.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" "))
+    };
+    manager.ok(&["service", "update", "-d", "--force", "--update-monitor", "1h", "app_web"]);
+    let (_, rows) = services_rows();
+    assert!(rows.starts_with("services ok"), "{rows}");
+
+    project.write("\n  loop: {<<: *box, restart: always, command: sh -c 'sleep 2; exit 3'}");
+    project.command("up -d").output().expect("compose up");
+    manager.wait("the crash loop", || {
+        let (code, rows) = services_rows();
+        rows.contains("FAILED service app_loop: crash loop").then(|| assert_eq!(code, 1))
+    });
+    expect_check(manager, 0, &["services warning service app_loop"]);
 }
 
 #[test]

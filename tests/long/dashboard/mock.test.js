@@ -51,10 +51,10 @@ test("an unhealthy task and a failed periodic run are problems, but a scheduled 
   Object.assign(mock.tasks[20].Status, { Unhealthy: true, Err: "no response" });
   await see(page, ".problem", /Degradedshop_db.*shop_db.1 is unhealthy: no response/);
 
-  const NotBefore = new Date(Date.now() + 86_000_000).toISOString();
+  const NotBefore = new Date(Date.now() + 83_000_000).toISOString();
   mock.services[2].Spec.TaskTemplate.RestartPolicy = { Delay: 86_400e9 };
   mock.services[2].ServiceStatus.RunningTasks = 9;
-  mock.tasks.push({ ...task, ID: "next", DesiredState: "ready", Status: { State: "ready" }, NotBefore });
+  mock.tasks.push({ ...mock.tasks[20], ID: "next", DesiredState: "ready", Status: { State: "ready" }, NotBefore });
   Object.assign(mock.tasks[20], { DesiredState: "shutdown", Status: { State: "failed", Err: "disk full" } });
   await see(page, ".problem", /shop_db.*disk full.*next run in 23 h/);
   mock.tasks[20].Status = { State: "complete" };
@@ -68,7 +68,7 @@ test("an unhealthy task and a failed periodic run are problems, but a scheduled 
 
 test("a scheduled job shows its next run, and is a problem only after a failure", async () => {
   const service = structuredClone(mock.services[2]);
-  const Runs = { Running: false, Failed: false, Next: new Date(Date.now() + 86_000_000).toISOString() };
+  const Runs = { Running: false, Failed: false, Next: new Date(Date.now() + 83_000_000).toISOString() };
   mock.services[2].JobStatus = { Runs };
   await see(page, ".service", /shop_db.*Scheduled/);
   assert.deepEqual(await texts(".problem .name"), ["ci_mail", "pi40"]);

@@ -1,13 +1,13 @@
 //! Turns the nodes' results into findings. No I/O.
 
-use super::findings::Verdict::{Failed, Info, NotChecked, Warning};
+use super::findings::Verdict::{Failed, Info, NotChecked, Problem, Warning};
 use super::findings::{Findings, count_nodes};
-use super::{CheckedNode, Report, Unchecked, ports};
+use super::{CheckedNode, Report, Unchecked, ports, problems};
 use crate::base::duration::format_duration;
 use crate::base::units::human_size_3;
-use crate::cli::commands::standby;
+use crate::cli::commands::{health, standby};
 use crate::cli::output::table::natural_cmp;
-use crate::model::engine::diagnosis::{KIND_DISK, KIND_MEMORY_LIMIT, KIND_PORT, Membership};
+use crate::model::engine::diagnosis::{KIND_DISK, KIND_PORT, Membership};
 
 /// A clock that differs by more than this from the reference fails.
 const CLOCK_OFFSET_SECS_MAX: i64 = 5;
@@ -26,26 +26,31 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         ports::evaluate(&mut findings, &responders);
         clocks(&mut findings, &responders);
         disks(&mut findings, &responders);
+        problems::of_usage(&mut findings, &responders);
         name_servers(&mut findings, &responders);
         warnings(&mut findings, &responders);
     }
     for text in &cluster.service_warnings {
-        findings.add("services", Failed, "", text, "");
+        // The manager sends `service NAME: TEXT`.
+        let name = text.split([' ', ':']).nth(1).unwrap_or_default();
+        findings.add_named("services", Failed, name, text, "");
     }
     for it in &cluster.standbys {
         let subject = format!("{} on {}", it.name, standby::summary(it));
         for notice in &it.notices {
-            findings.add("standbys", Warning, "", &format!("{subject}: {notice}"), "");
+            findings.add_named("standbys", Warning, &it.name, &format!("{subject}: {notice}"), "");
         }
         match it.warning() {
-            Some(warning) => findings.add(
+            Some(warning) => findings.add_named(
                 "standbys",
                 Failed,
-                "",
+                &it.name,
                 &format!("{subject}: {warning}"),
                 "see 'skep help standby'",
             ),
-            None => findings.add("standbys", super::findings::Verdict::Ok, "", &subject, ""),
+            None => {
+                findings.add_named("standbys", super::findings::Verdict::Ok, &it.name, &subject, "")
+            }
         }
     }
     findings
@@ -169,15 +174,18 @@ fn clocks(findings: &mut Findings, nodes: &[Responder<'_>]) {
 
 fn disks(findings: &mut Findings, nodes: &[Responder<'_>]) {
     for (node, report) in nodes {
+        let name = format!("{} ({} free)", node.name, human_size_3(report.usage.disk_available));
+        let remedy = "On the node, see 'skep system df -v', and free space with \
+                      'skep system prune -a' or 'skep volume prune'.";
         if report.warnings.iter().any(|warning| warning.kind == KIND_DISK) {
-            let name = format!("{} ({} free)", node.name, human_size_3(report.disk_available));
-            let remedy = "On the node, see 'skep system df -v', and free space with \
-                          'skep system prune -a' or 'skep volume prune'.";
             findings.add("disk space", Failed, &name, "low disk space in the data root", remedy);
+        } else if let Some(health) = health::node::low_disk(&report.usage) {
+            findings.add("disk space", Problem, &name, &health.reason, remedy);
         }
     }
-    if let Some((node, report)) = nodes.iter().min_by_key(|(_, report)| report.disk_available) {
-        let free = human_size_3(report.disk_available);
+    if let Some((node, report)) = nodes.iter().min_by_key(|(_, report)| report.usage.disk_available)
+    {
+        let free = human_size_3(report.usage.disk_available);
         findings.pass("disk space", &format!("{} has the least: {free} free", node.name));
     }
 }
@@ -205,8 +213,7 @@ fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
         for (node, report) in nodes {
             let warnings = report.warnings.iter().filter(|it| it.kind != KIND_DISK);
             for warning in warnings.filter(|it| (it.kind == KIND_PORT) == is_port) {
-                // A stock Raspberry Pi is a healthy node.
-                let verdict = if warning.kind == KIND_MEMORY_LIMIT { Warning } else { Failed };
+                let verdict = if health::node::is_problem(warning) { Failed } else { Warning };
                 findings.add(check, verdict, &node.name, &warning.text, "");
             }
         }

@@ -1,5 +1,7 @@
 //! The rows of the cluster check. Equal findings on several nodes share a row.
 
+use serde_json::{Value, json};
+
 use crate::cli::node_warnings::sanitize;
 use crate::cli::output::table::{align, natural_cmp};
 
@@ -8,6 +10,8 @@ pub(super) enum Verdict {
     Ok,
     Info,
     Warning,
+    /// A warning that fails under `--strict`.
+    Problem,
     NotChecked,
     Failed,
 }
@@ -17,7 +21,7 @@ impl Verdict {
         match self {
             Self::Ok => "ok",
             Self::Info => "info",
-            Self::Warning => "warning",
+            Self::Warning | Self::Problem => "warning",
             Self::NotChecked => "not checked",
             Self::Failed => "FAILED",
         }
@@ -30,9 +34,23 @@ struct Row {
     verdict: Verdict,
     /// The nodes that `text` is about; empty for the whole cluster.
     nodes: Vec<String>,
+    /// The service or standby that `text` names.
+    name: Option<String>,
     text: String,
     /// Empty if `text` has the remedy, or if none is needed.
     remedy: String,
+}
+
+impl Row {
+    /// The names of its nodes, service or standby, without the values in parentheses.
+    fn subjects(&self) -> impl Iterator<Item = &str> {
+        let nodes = self.nodes.iter().filter_map(|node| node.split(" (").next());
+        nodes.chain(self.name.as_deref())
+    }
+
+    const fn is_problem(&self) -> bool {
+        matches!(self.verdict, Verdict::Problem | Verdict::Failed)
+    }
 }
 
 /// All findings, in the order of their first occurrence.
@@ -60,12 +78,37 @@ impl Findings {
         let is_same = |row: &Row| (row.check, row.verdict, &row.text) == (check, verdict, &text);
         let index = self.rows.iter().position(is_same).unwrap_or(self.rows.len());
         if index == self.rows.len() {
-            self.rows.push(Row { check, verdict, nodes: Vec::new(), text, remedy });
+            self.rows.push(Row { check, verdict, nodes: Vec::new(), name: None, text, remedy });
         }
         let nodes = &mut self.rows[index].nodes;
         if !node.is_empty() && !nodes.iter().any(|it| it == node) {
             nodes
                 .insert(nodes.partition_point(|it| natural_cmp(it, node).is_lt()), node.to_owned());
+        }
+    }
+
+    /// Adds a finding about the service or standby `name`.
+    pub(super) fn add_named(
+        &mut self,
+        check: &'static str,
+        verdict: Verdict,
+        name: &str,
+        text: &str,
+        remedy: &str,
+    ) {
+        let (name, text, remedy) = (Some(sanitize(name)), sanitize(text), sanitize(remedy));
+        self.rows.push(Row { check, verdict, nodes: Vec::new(), name, text, remedy });
+    }
+
+    pub(super) fn has_failed(&self, check: &str, subject: &str) -> bool {
+        let mut failed =
+            self.rows.iter().filter(|row| (row.check, row.verdict) == (check, Verdict::Failed));
+        failed.any(|row| row.subjects().any(|name| name == subject))
+    }
+
+    pub(super) fn fail_problems(&mut self) {
+        for row in self.rows.iter_mut().filter(|row| row.is_problem()) {
+            row.verdict = Verdict::Failed;
         }
     }
 
@@ -80,19 +123,40 @@ impl Findings {
         self.rows.iter().filter(|row| row.verdict == verdict).count()
     }
 
+    /// The text of a row, after the names of its nodes.
+    fn detail(&self, Row { nodes, text, .. }: &Row) -> String {
+        // A name with a value in parentheses must stay visible.
+        let is_all =
+            nodes.len() == self.node_count && !nodes.iter().any(|node| node.ends_with(')'));
+        match nodes.len() {
+            0 => text.clone(),
+            count if count > 2 && is_all => format!("all {count} nodes: {text}"),
+            _ => format!("{}: {text}", nodes.join(", ")),
+        }
+    }
+
+    /// One line of JSON. `docs/monitoring.md` describes the fields.
+    pub(super) fn render_json(&self) -> String {
+        let to_json = |row: &Row| {
+            json!({
+                "Check": row.check,
+                "Result": row.verdict.as_str().to_ascii_lowercase(),
+                "Problem": row.is_problem(),
+                "Subjects": row.subjects().collect::<Value>(),
+                "Detail": self.detail(row),
+                "Remedy": row.remedy,
+            })
+        };
+        let checks: Value = self.rows.iter().map(to_json).collect();
+        let is_healthy = !self.rows.iter().any(Row::is_problem);
+        format!("{}\n", json!({ "Healthy": is_healthy, "Checks": checks }))
+    }
+
     /// The table and a summary line.
     pub(super) fn render(&self) -> String {
         let mut lines = vec!["CHECK\tRESULT\tDETAIL".to_owned()];
-        for Row { check, verdict, nodes, text, remedy } in &self.rows {
-            // A name with a value in parentheses must stay visible.
-            let is_all =
-                nodes.len() == self.node_count && !nodes.iter().any(|it| it.ends_with(')'));
-            let subject = match nodes.len() {
-                0 => String::new(),
-                count if count > 2 && is_all => format!("all {count} nodes: "),
-                _ => format!("{}: ", nodes.join(", ")),
-            };
-            lines.push(format!("{check}\t{}\t{subject}{text}", verdict.as_str()));
+        for row @ Row { check, verdict, remedy, .. } in &self.rows {
+            lines.push(format!("{check}\t{}\t{}", verdict.as_str(), self.detail(row)));
             if !remedy.is_empty() {
                 lines.push(format!("\t\t-> {remedy}"));
             }
@@ -103,7 +167,11 @@ impl Findings {
             (1, _) => "Found 1 problem.".to_owned(),
             (count, _) => format!("Found {count} problems."),
         };
-        format!("{}\n{summary}\n", align(&lines))
+        let note = match self.count(Verdict::Problem) {
+            0 => String::new(),
+            count => format!("With --strict, {count} of the warnings would fail.\n"),
+        };
+        format!("{}\n{note}{summary}\n", align(&lines))
     }
 }
 

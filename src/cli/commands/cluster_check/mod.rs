@@ -6,21 +6,24 @@
 mod evaluate;
 mod findings;
 mod ports;
+mod problems;
 #[cfg(test)]
 mod tests;
 
 use std::time::Instant;
 
 use self::findings::Verdict;
+use self::problems::ClusterState;
+use crate::cli::args::host::Check;
 use crate::cli::client::Client;
 use crate::cli::client::nodes::{NodeClient, request_all};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings::{self, labels};
-use crate::cli::output::age::parse_micros;
+use crate::cli::output::age::{now_micros, parse_micros};
 use crate::cli::output::table::natural_cmp;
 use crate::model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
-use crate::model::engine::usage::Usage;
+use crate::model::engine::usage::{NodeUsage, Usage};
 use crate::model::error_code::ErrorCode;
 
 /// Longer than the manager takes to report that it cannot connect to a node.
@@ -54,7 +57,7 @@ enum Unchecked {
 struct Report {
     probes: NodeProbes,
     warnings: Vec<Warning>,
-    disk_available: u64,
+    usage: NodeUsage,
     clock: ClockSample,
 }
 
@@ -67,7 +70,15 @@ struct ClockSample {
 }
 
 /// Checks the cluster. Fails if any check fails.
-pub(crate) fn run(ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
+    if args.data_root.is_some() {
+        return Err(plain("--cluster cannot be combined with --data-root"));
+    }
+    let is_json = match args.format.as_deref() {
+        None | Some("table") => false,
+        Some("json") => true,
+        Some(other) => return Err(plain(format!("invalid --format {other:?}: use table or json"))),
+    };
     let mut cluster: Membership = match ctx.client.get_within("/skep/check", PROBE_TIMEOUT_SECS) {
         Err(error) if error.is_not_found() => {
             return Err(plain("this node's daemon is an older release: run 'skep upgrade FILE'"));
@@ -97,15 +108,38 @@ pub(crate) fn run(ctx: &mut Context) -> Result<(), CliError> {
         nodes.push(CheckedNode { name: client.hostname, member, report });
     }
     nodes.sort_by(|a, b| natural_cmp(&a.name, &b.name));
-    let findings = evaluate::evaluate(&cluster, &nodes);
-    ctx.print(&findings.render())?;
+    let mut findings = evaluate::evaluate(&cluster, &nodes);
+    match cluster.has_quorum.then(|| fetch_state(&ctx.client)) {
+        Some(Ok(state)) => problems::of_state(&mut findings, &state, &nodes, now_micros()),
+        Some(Err(error)) => {
+            let text = format!("cannot read their state: {error}");
+            findings.add("services", Verdict::Problem, "", &text, "Run the check again.");
+        }
+        None => {
+            let text = "their state is not known without a leader";
+            findings.add("services", Verdict::NotChecked, "", text, "");
+        }
+    }
+    if args.strict {
+        findings.fail_problems();
+    }
+    ctx.print(&if is_json { findings.render_json() } else { findings.render() })?;
     if findings.count(Verdict::Failed) > 0 { Err(CliError::Reported) } else { Ok(()) }
+}
+
+fn fetch_state(client: &Client) -> Result<ClusterState, CliError> {
+    Ok(ClusterState {
+        nodes: client.get_within("/nodes", PROBE_TIMEOUT_SECS)?,
+        services: client.get_within("/services?status=true", PROBE_TIMEOUT_SECS)?,
+        tasks: client.get_within("/tasks", PROBE_TIMEOUT_SECS)?,
+    })
 }
 
 fn fetch_report(client: &Client, start: Instant) -> Result<Report, CliError> {
     let warnings = node_warnings::fetch(client, TIMEOUT_SECS)?.warnings;
     let elapsed = || i64::try_from(start.elapsed().as_micros()).unwrap_or(i64::MAX);
-    let (mut clock, mut disk_available) = (ClockSample { micros: 0, error: i64::MAX }, 0);
+    let (mut clock, mut node_usage) =
+        (ClockSample { micros: 0, error: i64::MAX }, NodeUsage::default());
     for _ in 0..CLOCK_SAMPLES_MAX {
         let sent = elapsed();
         let usage: Usage = client.get_within("/skep/usage?containers=0", TIMEOUT_SECS)?;
@@ -114,13 +148,13 @@ fn fetch_report(client: &Client, start: Instant) -> Result<Report, CliError> {
         if error < clock.error {
             clock = ClockSample { micros: time - (sent + error), error };
         }
-        disk_available = usage.node.disk_available;
+        node_usage = usage.node;
         if 2 * error < FAST_MICROS {
             break;
         }
     }
     let probes = client.post_within("/skep/check", PROBE_TIMEOUT_SECS)?;
-    Ok(Report { probes, warnings, disk_available, clock })
+    Ok(Report { probes, warnings, usage: node_usage, clock })
 }
 
 impl Unchecked {

@@ -42,7 +42,8 @@ impl Fixture {
                 feature_level: 6,
                 ..Member::default()
             };
-            let report = Report { probes, disk_available: 5_000_000_000, ..Report::default() };
+            let usage = NodeUsage { disk_available: 5_000_000_000, ..NodeUsage::default() };
+            let report = Report { probes, usage, ..Report::default() };
             CheckedNode { name: format!("n{index}"), member, report: Ok(report) }
         };
         let cluster = Membership { has_quorum: true, feature_level: 6, ..Membership::default() };

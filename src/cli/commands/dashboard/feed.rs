@@ -3,13 +3,14 @@
 //! It consists of named JSON sections, each of which is replaced as a whole. `page/types.js`
 //! describes them.
 
-use std::sync::{Condvar, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::sync::Mutex;
+use crate::model::engine::node::Node;
 
 /// A resource that has its own polling thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +33,7 @@ struct State {
     sections: BTreeMap<&'static str, (u64, String)>,
     /// The resources to poll without waiting for their interval.
     stale: BTreeSet<Resource>,
-    ready_nodes: Vec<String>,
+    nodes: Arc<Vec<Node>>,
     is_closed: bool,
 }
 
@@ -93,16 +94,23 @@ impl Feed {
 
     /// The IDs of the nodes whose usage can be requested.
     pub(super) fn ready_nodes(&self) -> Vec<String> {
-        self.state.lock().ready_nodes.clone()
+        let nodes = self.nodes();
+        let ready = nodes.iter().filter(|node| node.status.state == "ready");
+        ready.map(|node| node.id.clone()).collect()
     }
 
-    pub(super) fn set_ready_nodes(&self, ids: Vec<String>) {
-        self.update(|state| {
-            if state.ready_nodes != ids {
-                state.ready_nodes = ids;
-                state.stale.insert(Resource::Usage);
-            }
-        });
+    pub(super) fn nodes(&self) -> Arc<Vec<Node>> {
+        Arc::clone(&self.state.lock().nodes)
+    }
+
+    /// The usage and the health of tasks depend on which nodes are ready.
+    pub(super) fn set_nodes(&self, nodes: Vec<Node>) {
+        let ready = self.ready_nodes();
+        self.state.lock().nodes = Arc::new(nodes);
+        if self.ready_nodes() != ready {
+            self.mark_stale(Resource::Usage);
+            self.mark_stale(Resource::Services);
+        }
     }
 
     /// Tells the polling threads to exit.

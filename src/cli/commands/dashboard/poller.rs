@@ -70,9 +70,12 @@ impl Drop for Poller {
 fn poll_nodes(client: &Client, feed: &Feed) {
     while feed.is_open() {
         let result = client.get_within::<Vec<Node>>("/nodes", TIMEOUT_SECS);
-        let ready = result.iter().flatten().filter(|node| node.status.state == "ready");
-        feed.set_ready_nodes(ready.map(|node| node.id.clone()).collect());
-        let result = result.map(|nodes| feed.publish("nodes", &summary::nodes(&nodes)));
+        let mut nodes = Vec::new();
+        let result = result.map(|listed| {
+            feed.publish("nodes", &summary::nodes(&listed));
+            nodes = listed;
+        });
+        feed.set_nodes(nodes);
         feed.publish("nodesError", &describe(result));
         feed.sleep(POLL_PAUSE);
         feed.wait_until_stale(Resource::Nodes, POLL_INTERVAL);
@@ -82,7 +85,8 @@ fn poll_nodes(client: &Client, feed: &Feed) {
 fn poll_services(client: &Client, feed: &Feed) {
     while feed.is_open() {
         let started = Instant::now();
-        let result = fetch_workload(client).map(|workload| feed.publish("workload", &workload));
+        let result =
+            fetch_workload(client, feed).map(|workload| feed.publish("workload", &workload));
         feed.publish("workloadError", &describe(result));
         // The task list can be large. This leaves a slow manager idle for half of the time.
         feed.sleep(started.elapsed().clamp(POLL_PAUSE, POLL_INTERVAL));
@@ -118,7 +122,7 @@ fn fetch_floating_ip(client: &Client) -> Result<Value, CliError> {
     Ok(summary::floating_ip(&address, &info.swarm.floating_ip_holder))
 }
 
-fn fetch_workload(client: &Client) -> Result<Value, CliError> {
+fn fetch_workload(client: &Client, feed: &Feed) -> Result<Value, CliError> {
     let services: Vec<Service> = client.get_within("/services?status=true", TIMEOUT_SECS)?;
     let tasks: Vec<Task> = client.get_within("/tasks", TIMEOUT_SECS)?;
     let mut up_to_date = BTreeSet::new();
@@ -128,7 +132,7 @@ fn fetch_workload(client: &Client) -> Result<Value, CliError> {
         let tasks: Vec<Task> = client.get_within(&filters.append_to("/tasks")?, TIMEOUT_SECS)?;
         up_to_date.extend(tasks.into_iter().map(|task| task.id));
     }
-    Ok(summary::workload(&services, &tasks, &up_to_date))
+    Ok(summary::workload(&services, &tasks, &feed.nodes(), &up_to_date))
 }
 
 /// The condition and message of a failed poll, or `null`.

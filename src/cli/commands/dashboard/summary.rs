@@ -3,14 +3,13 @@
 //! **Invariant:** this is an allowlist. It has no environment, command, mount, label, secret or
 //! config, because any of them may contain credentials.
 
-use std::cmp::Reverse;
-
 use serde_json::{Value, json};
 
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::cli::commands::health::task::RatedTask;
+use crate::cli::commands::health::{self, Health};
 use crate::cli::commands::service::ls::mode;
-use crate::cli::commands::stack::progress::is_periodic;
-use crate::cli::output::{age, cause};
+use crate::cli::output::age;
 use crate::cli::text::ellipsis;
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::node::Node;
@@ -26,6 +25,10 @@ const SLOT_HISTORY_MAX: usize = 3;
 /// Maximum length of an error, in characters. A longer one is truncated.
 const ERROR_CHARS_MAX: usize = 1_000;
 
+pub(super) fn health(health: &Health) -> Value {
+    json!({ "level": health.level.as_str(), "label": health.label, "reason": health.reason })
+}
+
 pub(super) fn nodes(nodes: &[Node]) -> Value {
     nodes.iter().map(node).collect()
 }
@@ -36,10 +39,9 @@ fn node(node: &Node) -> Value {
         "id": node.id,
         "name": if description.hostname.is_empty() { &node.id } else { &description.hostname },
         "role": if manager.is_some_and(|it| it.leader) { "leader" } else { node.spec.role.as_str() },
-        "reachability": manager.map_or("", |it| it.reachability.as_str()),
         "availability": node.spec.availability,
         "state": node.status.state,
-        "message": node.status.message,
+        "health": health(&health::node::of_state(node)),
         "address": node.status.addr,
         "architecture": description.platform.architecture,
         "version": description.engine.engine_version,
@@ -97,22 +99,26 @@ pub(super) fn has_unfinished_update(service: &Service) -> bool {
 pub(super) fn workload(
     services: &[Service],
     tasks: &[Task],
+    nodes: &[Node],
     up_to_date: &BTreeSet<String>,
 ) -> Value {
-    let mut updated = BTreeMap::<&str, u64>::new();
-    for task in
-        tasks.iter().filter(|it| it.status.state == "running" && up_to_date.contains(&it.id))
-    {
-        *updated.entry(&task.service_id).or_default() += 1;
+    let now = age::now_micros();
+    let is_updated = |rated: &&RatedTask<'_>| {
+        rated.task.status.state == "running"
+            && !rated.is_lost
+            && up_to_date.contains(&rated.task.id)
+    };
+    let (mut service_summaries, mut task_summaries) = (Vec::new(), Vec::new());
+    for owner in services {
+        let tasks = health::task::of_service(owner, tasks, nodes, now);
+        let updated = tasks.iter().filter(is_updated).count();
+        service_summaries.push(service(owner, &health::service::rate(owner, &tasks, now), updated));
+        task_summaries.extend(recent(tasks).iter().map(task));
     }
-    let summarize = |it: &Service| service(it, updated.get(it.id.as_str()).copied().unwrap_or(0));
-    json!({
-        "services": services.iter().map(summarize).collect::<Value>(),
-        "tasks": recent(tasks).into_iter().map(task).collect::<Value>(),
-    })
+    json!({ "services": service_summaries, "tasks": task_summaries })
 }
 
-fn service(service: &Service, updated: u64) -> Value {
+fn service(service: &Service, rating: &Health, updated: usize) -> Value {
     let status = service.service_status.clone().unwrap_or_default();
     let update = service.update_status.as_ref().map(|update| {
         json!({
@@ -128,20 +134,12 @@ fn service(service: &Service, updated: u64) -> Value {
         "stack": service.spec.labels.get(LABEL_NAMESPACE).map_or("", String::as_str),
         "image": image(&service.spec.task_template),
         "mode": mode(service),
-        "stopped": service.spec.stopped,
-        "periodic": is_periodic(service),
-        "runs": service.runs().map(|it| json!({
-            "running": it.running,
-            "failed": it.failed,
-            "next": it.next.as_deref().and_then(millis),
-            "lastSuccess": it.last_success.as_deref().and_then(millis),
-        })),
+        "health": health(rating),
         "running": status.running_tasks,
         "desired": status.desired_tasks,
         "completed": status.completed_tasks,
         "ports": service.endpoint.ports.iter().map(port).collect::<Value>(),
         "update": update,
-        "warnings": service.warnings.iter().map(|it| ellipsis(it, ERROR_CHARS_MAX)).collect::<Value>(),
     })
 }
 
@@ -155,46 +153,33 @@ fn port(port: &PortConfig) -> String {
 }
 
 /// The tasks that are running or meant to, and the newest others of each slot. Newest first.
-fn recent(tasks: &[Task]) -> Vec<&Task> {
-    let mut tasks: Vec<&Task> = tasks.iter().collect();
-    tasks.sort_by_cached_key(|task| Reverse(age::parse_micros(&task.created_at)));
+fn recent(mut tasks: Vec<RatedTask<'_>>) -> Vec<RatedTask<'_>> {
     let mut history = BTreeMap::<_, usize>::new();
-    tasks.retain(|task| {
-        if task.desired_state != "shutdown" || task.status.state == "running" {
+    tasks.retain(|rated| {
+        if rated.task.desired_state != "shutdown" || rated.task.status.state == "running" {
             return true;
         }
-        // A global service has one slot per node.
-        let node = (task.slot == 0).then(|| task.node_id.clone());
-        let count = history.entry((task.service_id.clone(), task.slot, node)).or_default();
+        let count = history.entry(rated.slot).or_default();
         *count += 1;
         *count <= SLOT_HISTORY_MAX
     });
     tasks
 }
 
-fn task(task: &Task) -> Value {
+fn task(rated: &RatedTask<'_>) -> Value {
+    let task = rated.task;
     json!({
         "id": task.id,
         "service": task.service_id,
-        "slot": task.slot,
+        "name": rated.name,
         "node": task.node_id,
         "image": image(&task.spec),
-        "state": task.status.state,
+        "state": if rated.is_lost { "lost" } else { &task.status.state },
         "desired": task.desired_state,
-        "unhealthy": task.status.unhealthy,
-        "error": error(&task.status.err),
+        "health": health(&rated.health),
+        "isCurrent": rated.is_current,
         "time": millis(&task.status.timestamp),
-        "pull": task.status.pull.as_ref().map(ToString::to_string),
-        "retryAt": millis(&task.not_before),
     })
-}
-
-/// An error in a template quotes the template, which may be an environment value or a secret.
-fn error(text: &str) -> String {
-    if text.contains("expanding ") || text.contains("failed to expand ") {
-        return "cannot expand a template; 'skep service ps --no-trunc' shows why".to_owned();
-    }
-    ellipsis(cause::lead_with_cause(text).trim_start_matches("task: "), ERROR_CHARS_MAX)
 }
 
 fn image(spec: &TaskSpec) -> &str {

@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, Value, json};
 
 use super::feed::{Feed, Resource};
+use super::summary;
 use crate::base::collections::BTreeMap;
 use crate::cli::client::Client;
+use crate::cli::commands::health;
 use crate::cli::node_warnings;
 use crate::cli::output::age;
+use crate::model::engine::diagnosis::Warning;
 use crate::model::engine::usage::Usage;
 
 /// The shortest period over which a rate is computed.
@@ -34,16 +37,20 @@ type Samples = BTreeMap<String, Usage>;
 /// Runs until the feed is closed.
 pub(super) fn poll(client: &Client, feed: &Feed) {
     let mut previous = Samples::new();
+    let mut warnings = BTreeMap::new();
     let mut warnings_due = Instant::now();
     feed.wait_until_stale(Resource::Usage, POLL_DELAY);
     while feed.is_open() {
         let samples: Samples = fetch(feed, &feed.ready_nodes(), &|id| {
             client.on_node(id).get_within("/skep/usage", TIMEOUT_SECS).ok()
         });
-        let nodes = samples.iter().map(|(id, now)| (id.clone(), summarize(now, previous.get(id))));
+        let nodes = samples.iter().map(|(id, now)| {
+            let warnings = warnings.get(id).map_or(&[][..], Vec::as_slice);
+            (id.clone(), summarize(now, previous.get(id), warnings))
+        });
         feed.publish("usage", &Value::Object(nodes.collect()));
         if Instant::now() >= warnings_due && !samples.is_empty() {
-            publish_warnings(client, feed, &samples);
+            warnings = fetch_warnings(client, feed, &samples);
             warnings_due = Instant::now() + WARNINGS_INTERVAL;
         }
         let has_all_rates = samples.keys().all(|id| previous.contains_key(id));
@@ -56,13 +63,15 @@ pub(super) fn poll(client: &Client, feed: &Feed) {
 }
 
 /// Asks only the nodes that have just responded, so that a hanging node does not delay the usage.
-fn publish_warnings(client: &Client, feed: &Feed, samples: &Samples) {
+fn fetch_warnings(
+    client: &Client,
+    feed: &Feed,
+    samples: &Samples,
+) -> BTreeMap<String, Vec<Warning>> {
     let nodes: Vec<String> = samples.keys().cloned().collect();
-    let warnings = fetch(feed, &nodes, &|id| {
-        let response = node_warnings::fetch(&client.on_node(id), TIMEOUT_SECS).ok()?;
-        Some(response.warnings.into_iter().map(|it| it.text).collect::<Value>())
-    });
-    feed.publish("warnings", &Value::Object(warnings.into_iter().collect()));
+    fetch(feed, &nodes, &|id| {
+        Some(node_warnings::fetch(&client.on_node(id), TIMEOUT_SECS).ok()?.warnings)
+    })
 }
 
 /// The response of each node for which `request` returns one, by ID.
@@ -83,7 +92,7 @@ fn fetch<T: Send>(
     })
 }
 
-fn summarize(now: &Usage, before: Option<&Usage>) -> Value {
+fn summarize(now: &Usage, before: Option<&Usage>, warnings: &[Warning]) -> Value {
     let node = &now.node;
     let cpu = before.and_then(|before| {
         let busy = node.cpu_busy_nanos.checked_sub(before.node.cpu_busy_nanos)?;
@@ -102,6 +111,10 @@ fn summarize(now: &Usage, before: Option<&Usage>) -> Value {
     });
     json!({
         "time": age::now_micros() / 1_000,
+        "health": summary::health(&health::node::of_report(warnings, node)),
+        "isDiskLow": health::node::low_disk(node).is_some(),
+        "isMemoryLow": health::node::low_memory(node).is_some(),
+        "isHot": health::node::hot(node).is_some(),
         "cpus": node.cpus,
         "cpu": cpu,
         "memoryUsed": node.memory_total.saturating_sub(node.memory_available),

@@ -96,7 +96,7 @@ function taskDetails(task, cluster) {
     Service: service && link("a.name", "service", service.id, service.name),
     Node: cluster.nodes.has(task.node) ? link("a.name", "node", task.node, task.nodeName) : task.nodeName,
     Image: task.image,
-    State: dotted(capitalize(task.state), ago(task.time)),
+    State: dotted(capitalize(task.state), task.state !== "lost" && ago(task.time)),
     "Desired state": capitalize(task.desired),
     Usage: task.usage && dotted(`${percent(task.usage.cpu)} CPU`, bytes(task.usage.memory)),
     ID: h("code", {}, task.id),

@@ -77,9 +77,10 @@ function update() {
 function clusterHealth(cluster) {
   const services = [...cluster.services.values()];
   const problems = [...cluster.nodes.values(), ...services].filter(hasProblem);
-  if (problems.length > 0) {
+  const count = problems.length + (state.storage?.standbys.filter((standby) => standby.warning).length ?? 0);
+  if (count > 0) {
     const level = problems.some((it) => it.level === "bad") ? "bad" : "warn";
-    return { level, label: plural(problems.length, "problem") };
+    return { level, label: plural(count, "problem") };
   }
   if (services.some(isUpdating)) return { level: "busy", label: "Updating" };
   const isStarting = services.some((service) => service.level === "busy");

@@ -1,14 +1,15 @@
 // The messages that the server sends. Times are Unix milliseconds and sizes are bytes.
 
+/** @import { Health } from "./cluster.js" */
+
 /**
  * @typedef {object} NodeSummary
  * @property {string} id
  * @property {string} name
  * @property {string} role `leader`, `manager` or `worker`
- * @property {string} reachability Empty on workers.
  * @property {string} availability
  * @property {string} state
- * @property {string} message
+ * @property {Health} health
  * @property {string} address
  * @property {string} architecture
  * @property {string} version
@@ -21,32 +22,26 @@
  * @property {string} stack
  * @property {string} image
  * @property {string} mode
- * @property {boolean} stopped
- * @property {boolean} periodic Its restart delay runs it on a schedule.
- * @property {{running: boolean, failed: boolean, next: number | null, lastSuccess: number | null} | null} runs
- *   The state of a scheduled job.
+ * @property {Health} health
  * @property {number} running
  * @property {number} desired
  * @property {number} completed
  * @property {string[]} ports
  * @property {{state: string, message: string, time: number | null, updated: number} | null} update
- * @property {string[]} warnings Why the service is held or cannot use its data, with the remedies.
  */
 
 /**
  * @typedef {object} TaskSummary
  * @property {string} id
  * @property {string} service
- * @property {number} slot Zero in a global service.
+ * @property {string} name
  * @property {string} node
  * @property {string} image
- * @property {string} state
+ * @property {string} state Docker's state, or `lost` on a node that is down.
  * @property {string} desired
- * @property {string} error
+ * @property {Health} health
  * @property {number | null} time When the state last changed.
- * @property {string | null} pull The progress of the image pull that the task waits for.
- * @property {number | null} retryAt When the restart delay ends.
- * @property {boolean} unhealthy It runs although its health check fails.
+ * @property {boolean} isCurrent The task runs or is meant to.
  */
 
 /**
@@ -58,6 +53,10 @@
 /**
  * @typedef {object} NodeUsage
  * @property {number} time
+ * @property {Health} health Rates the node's warnings and usage.
+ * @property {boolean} isDiskLow
+ * @property {boolean} isMemoryLow
+ * @property {boolean} isHot
  * @property {number} cpus
  * @property {number | null} cpu Percent of all cores.
  * @property {number} memoryUsed
@@ -113,9 +112,8 @@
  * The state stream's sections. Each message replaces some of them.
  * @typedef {object} State
  * @property {NodeSummary[]} [nodes]
- * @property {{services: ServiceSummary[], tasks: TaskSummary[]}} [workload] Newest task first.
+ * @property {{services: ServiceSummary[], tasks: TaskSummary[]}} [workload] Each service's newest task first.
  * @property {Record<string, NodeUsage>} [usage] By node ID.
- * @property {Record<string, string[]>} [warnings] By node ID.
  * @property {{volumes: Volume[], standbys: Standby[]}} [storage]
  * @property {FloatingIp | null} [floatingIp]
  * @property {ClusterEvent[]} [events] Newest first.

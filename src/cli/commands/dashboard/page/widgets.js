@@ -3,7 +3,6 @@
 /** @import { Health, Node, Service } from "./cluster.js" */
 /** @import { Child, View } from "./dom.js" */
 /** @import { Outage } from "./types.js" */
-import { FULL_PERCENT, HOT_CELSIUS } from "./cluster.js";
 import { h } from "./dom.js";
 import { bytes, percent, plural } from "./format.js";
 
@@ -67,12 +66,12 @@ export function bar(part, whole, level) {
 }
 
 /**
- * A bar that changes its colour when it is nearly full.
+ * A bar that changes its colour if the server rates it as full.
  * @param {number} used
  * @param {number} total
  */
-export function usageBar(used, total) {
-  return bar(used, total, (100 * used) / total >= FULL_PERCENT ? "warn" : "neutral");
+export function usageBar(used, total, isFull = false) {
+  return bar(used, total, isFull ? "warn" : "neutral");
 }
 
 /** @param {number[]} history Percentages, oldest first. */
@@ -95,23 +94,25 @@ export function nodeMeters({ usage, state }) {
   /** @type {(name: string, value: string, graphic: View, note: string) => View} */
   const meter = (name, value, graphic, note) =>
     h("div.meter", {}, h("span.muted", {}, name), h("b", {}, value), graphic, h("small", {}, note));
-  /** @type {(name: string, used: number, total: number) => View} */
-  const space = (name, used, total) =>
-    meter(name, total ? `${Math.round((100 * used) / total)}%` : "–", usageBar(used, total), `of ${bytes(total)}`);
+  /** @type {(name: string, used: number, total: number, isFull: boolean) => View} */
+  const space = (name, used, total, isFull) => {
+    const value = total ? `${Math.round((100 * used) / total)}%` : "–";
+    return meter(name, value, usageBar(used, total, isFull), `of ${bytes(total)}`);
+  };
   const cpu = usage.cpu === null ? null : Math.round(usage.cpu);
   return h(
     "div.meters",
     {},
     meter("CPU", cpu === null ? percent(cpu) : `${cpu}%`, usageBar(cpu ?? 0, 100), `of ${plural(usage.cpus, "core")}`),
-    space("Memory", usage.memoryUsed, usage.memoryTotal),
-    space("Disk", usage.diskUsed, usage.diskTotal),
+    space("Memory", usage.memoryUsed, usage.memoryTotal, usage.isMemoryLow),
+    space("Disk", usage.diskUsed, usage.diskTotal, usage.isDiskLow),
   );
 }
 
 /** @param {Node} node */
 export function temperature({ usage }) {
   if (typeof usage?.celsius !== "number") return null;
-  const level = usage.celsius >= HOT_CELSIUS ? "warn" : "idle";
+  const level = usage.isHot ? "warn" : "idle";
   return h("span.temperature", { "data-level": level, title: "CPU temperature" }, `${usage.celsius} °C`);
 }
 

@@ -1,0 +1,63 @@
+//! Turns the problems that [`health`] defines into findings. No I/O.
+
+use super::CheckedNode;
+use super::evaluate::Responder;
+use super::findings::{Findings, Verdict};
+use crate::cli::commands::health::{self, Health};
+use crate::model::engine::node::Node;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+
+/// What a manager reports only with a quorum.
+pub(super) struct ClusterState {
+    pub nodes: Vec<Node>,
+    pub services: Vec<Service>,
+    pub tasks: Vec<Task>,
+}
+
+pub(super) fn of_usage(findings: &mut Findings, nodes: &[Responder<'_>]) {
+    for (node, report) in nodes {
+        if let Some(Health { reason, .. }) = health::node::low_memory(&report.usage) {
+            let remedy = "Find the largest tasks with 'skep stats', and limit or move them.";
+            findings.add("memory", Verdict::Problem, &node.name, &reason, remedy);
+        }
+        if let Some(Health { reason, .. }) = health::node::hot(&report.usage) {
+            let remedy = "Improve the cooling, or find the busy tasks with 'skep stats'.";
+            findings.add("temperature", Verdict::Problem, &node.name, &reason, remedy);
+        }
+    }
+}
+
+/// Omits the nodes and services that have already failed a check. `now` is in Unix microseconds.
+pub(super) fn of_state(
+    findings: &mut Findings,
+    state: &ClusterState,
+    checked: &[CheckedNode],
+    now: i64,
+) {
+    for CheckedNode { name, member, .. } in checked {
+        let node = state.nodes.iter().find(|node| node.id == member.id);
+        if let Some(health) = node.map(health::node::of_state).filter(Health::is_problem)
+            && !findings.has_failed("nodes", name)
+        {
+            let remedy = "Read the node's log with 'journalctl -u skep'.";
+            findings.add("nodes", Verdict::Problem, name, &describe(&health), remedy);
+        }
+    }
+    for service in &state.services {
+        let tasks = health::task::of_service(service, &state.tasks, &state.nodes, now);
+        let (name, health) = (&service.spec.name, health::service::rate(service, &tasks, now));
+        if health.is_problem() && !findings.has_failed("services", name) {
+            let text = format!("service {name}: {}", describe(&health));
+            let remedy =
+                format!("See 'skep service ps --no-trunc {name}' and 'skep service logs {name}'.");
+            findings.add_named("services", Verdict::Problem, name, &text, &remedy);
+        }
+    }
+    findings.pass("services", &format!("{} checked", state.services.len()));
+}
+
+fn describe(Health { label, reason, .. }: &Health) -> String {
+    let colon = if reason.is_empty() { "" } else { ": " };
+    format!("{}{colon}{reason}", label.to_lowercase())
+}
