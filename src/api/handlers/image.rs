@@ -173,7 +173,10 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
         tag => format!("{name}:{tag}"),
     };
     let reference = reference(&text)?;
-    let credentials = registry_auth::from_header(request)?;
+    let mut credentials = registry_auth::from_header(request)?;
+    if credentials.is_none() && request.query.flag("storedAuth") {
+        credentials = registry_auth::stored(api.engine.as_ref(), &reference);
+    }
     let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
     Ok(Reply::json_lines(move |out| {
         let mut lines = ProgressWriter { out, error: None };

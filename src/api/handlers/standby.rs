@@ -21,6 +21,7 @@ use crate::model::standby::{
     EXCLUSION_LEVEL, Freshness, Goal, Method, Phase, Standby, StandbyCommand,
 };
 use crate::model::status::CANCELLED;
+use crate::model::update_labels::POINT_REQUEST;
 use crate::model::volume::describe;
 
 /// Daily writes that add up to 11 TB in three years, which an ordinary SD card may not survive.
@@ -249,6 +250,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         name: record.name.clone(),
         data: record.copied.data.clone(),
         excluded: record.excluded.clone(),
+        point_requests: record.copied.images.get(POINT_REQUEST).cloned().unwrap_or_default(),
         holder_id: record.copied.holder.to_string(),
         holder_name: name(record.copied.holder),
         node_id: record.node.to_string(),

@@ -42,6 +42,7 @@ pub mod spec_check;
 pub mod standby;
 pub mod status;
 pub mod task;
+pub mod update_labels;
 pub mod volume;
 pub mod volume_copy;
 pub mod volume_move;

@@ -98,7 +98,8 @@ pub struct Copied {
     pub holder: NodeId,
     /// The volumes and bind sources, sorted.
     pub data: Vec<String>,
-    /// The image of each service. A task with another one waits for a restore point.
+    /// The image of each service. A task with another one waits for a restore point. The key
+    /// [`POINT_REQUEST`](super::update_labels::POINT_REQUEST) has the values of that label.
     pub images: Labels,
     pub freshness: Freshness,
 }

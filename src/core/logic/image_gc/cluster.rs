@@ -7,14 +7,16 @@ use crate::model::image::collection::{ImageNames, ImageUses};
 use crate::model::image::digest::Digest;
 use crate::model::image::inventory::{HeldImage, Inventory};
 use crate::model::image::reference::Reference;
+use crate::model::update_labels::PREVIOUS_IMAGE;
 
 /// The IDs of the `images` that the current or previous spec of a service refers to.
 #[must_use]
 pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
     let (mut digests, mut tags) = (BTreeSet::new(), BTreeSet::new());
     for service in &view.services {
-        for spec in std::iter::once(&service.spec).chain(service.previous_spec.as_deref()) {
-            let name = spec.task.container.image.as_str();
+        let specs = std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
+        let names = specs.map(|spec| &spec.task.container.image);
+        for name in names.chain(service.spec.labels.get(PREVIOUS_IMAGE)) {
             // A spec may name an image by its ID.
             digests.extend(name.parse().ok().or_else(|| Digest::from_hex(name)));
             let Ok(reference) = Reference::parse(name) else { continue };

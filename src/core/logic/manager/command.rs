@@ -198,6 +198,12 @@ impl Manager {
             Some(spec) => spec.into_spec(),
             None => self.start_rollback(&mut service, request.now)?,
         };
+        let current = Precondition::Version(ObjectId::Service(id), version);
+        let is_held = hold_reason(old).is_some();
+        if !is_rollback && !is_held && spec.differs_only_in_update_labels(&old.spec) {
+            let service = Service { spec, update_status: old.update_status.clone(), ..service };
+            return self.put(request, current, Object::Service(Box::new(service)));
+        }
         if old.spec.stopped {
             spec.stopped |= is_rollback;
             // A start replaces the stopped tasks, whatever their restart policy. The task of an
@@ -208,7 +214,7 @@ impl Manager {
             spec.task.force_update = if spec.stopped { current } else { next };
         }
         // A stop does not confirm the definition of a held service.
-        if spec.stopped && !old.spec.stopped && hold_reason(old).is_some() {
+        if spec.stopped && !old.spec.stopped && is_held {
             service.update_status.clone_from(&old.update_status);
         }
         check_change(&service.spec, &spec)?;
@@ -232,7 +238,6 @@ impl Manager {
         service.job =
             job_status(&self.leader.planned, Some(old), &service.spec, is_forced, request.now.wall)
                 .map_err(CommandError::Precondition)?;
-        let current = Precondition::Version(ObjectId::Service(id), version);
         let unused =
             credentials::remove_unused(&self.leader.planned, request.now.wall, old, Some(&service));
         let mut changes = self.put_service(service);

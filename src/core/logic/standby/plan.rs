@@ -8,9 +8,10 @@ use crate::logic::data::{Catalog, Group, local_data, mounted_names, named_mounts
 use crate::logic::restore;
 use crate::logic::store::Store;
 use crate::model::lease::Lease;
-use crate::model::service::{OnDisconnect, Service};
+use crate::model::service::{Labels, OnDisconnect, Service};
 use crate::model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
 use crate::model::task::{LEASE, LEASE_MARGIN, Task};
+use crate::model::update_labels::POINT_REQUEST;
 use crate::model::volume::{Claim, argument, describe};
 
 /// The problem of a standby after the claims were released to its own node.
@@ -56,12 +57,8 @@ impl Plan {
         let holder = moved.copied().unwrap_or(record.copied.holder);
         let (store, group) = (catalog.store, copied_group(catalog, record, holder));
         let (data, services) = (group.roots(), Vec::from_iter(group.services()));
-        // A service that is removed and created again with another image gets its restore point too.
-        let mut images = record.copied.images.clone();
-        images.retain(|name, _| data.iter().any(|it| catalog.record(it).claim_of(name).is_some()));
+        let images = wanted_images(catalog, record, &data, &services);
         let image = |it: &Service| it.spec.task.container.image.clone();
-        let lasting = services.iter().filter(|it| !it.spec.task.container.options.await_attach);
-        images.extend(lasting.map(|it| (it.spec.name.to_string(), image(it))));
         let assigned = store.tasks_of_node(holder).map(AsRef::as_ref).filter(|it| it.is_assigned());
         let (users, others): (Vec<&Task>, Vec<&Task>) =
             assigned.partition(|it| uses(store.service(it.service).map(AsRef::as_ref), it, record));
@@ -151,6 +148,29 @@ impl Plan {
              one replica, or a read-only mount"
         ))
     }
+}
+
+/// The next value of [`Copied::images`].
+fn wanted_images(
+    catalog: &Catalog<'_>,
+    record: &Standby,
+    data: &[String],
+    services: &[&Service],
+) -> Labels {
+    // A service that is removed and created again with another image gets its restore point too.
+    let mut images = record.copied.images.clone();
+    images.retain(|service, _| {
+        data.iter().any(|name| catalog.record(name).claim_of(service).is_some())
+    });
+    for Service { spec, .. } in services {
+        if !spec.task.container.options.await_attach {
+            images.insert(spec.name.to_string(), spec.task.container.image.clone());
+        }
+        if let Some(request) = spec.labels.get(POINT_REQUEST) {
+            images.entry(POINT_REQUEST.to_owned()).or_default().push_str(request);
+        }
+    }
+    images
 }
 
 /// Whether a task has to run where the standby's data is. Its service may have been removed.

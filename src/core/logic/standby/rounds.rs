@@ -17,6 +17,7 @@ use crate::model::standby::{
     COMPACT_LOG_LEVEL, Copied, Freshness, NodeAction, Round, Standby, Summary,
 };
 use crate::model::status::is_content_mismatch;
+use crate::model::update_labels::POINT_REQUEST;
 
 /// The delay after a failed round. It doubles up to the interval.
 const RETRY_DELAY: Span = Span::from_secs(2);
@@ -205,5 +206,5 @@ impl Rounds {
 }
 
 fn has_update(old: &Labels, new: &Labels) -> bool {
-    new.iter().any(|(service, image)| old.get(service).is_some_and(|it| it != image))
+    new.iter().any(|(key, value)| old.get(key).map_or(key == POINT_REQUEST, |old| old != value))
 }

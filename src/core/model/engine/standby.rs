@@ -48,6 +48,8 @@ engine! {
             notices: Vec<String>,
             /// Why the last promotion or restore failed.
             error: String,
+            /// The values of the label `skep.update.point-request` that the leader has handled.
+            point_requests: String,
         }
     }
 

@@ -110,7 +110,21 @@ impl ServiceSpec {
     pub(crate) fn has_same_definition(&self, other: &Self) -> bool {
         let mut other = Self { as_written: self.as_written.clone(), ..other.clone() };
         (other.stopped, other.task.force_update) = (self.stopped, self.task.force_update);
-        *self == other
+        self.without_update_labels() == other.without_update_labels()
+    }
+
+    /// Whether the specs differ, but only in the state of `compose update`.
+    #[must_use]
+    pub(crate) fn differs_only_in_update_labels(&self, other: &Self) -> bool {
+        self.labels != other.labels
+            && (self.stopped, self.task.force_update) == (other.stopped, other.task.force_update)
+            && self.has_same_definition(other)
+    }
+
+    fn without_update_labels(&self) -> Self {
+        let mut spec = self.clone();
+        spec.labels.retain(|key, _| !key.starts_with(super::update_labels::PREFIX));
+        spec
     }
 
     /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that
