@@ -44,6 +44,7 @@ pub(crate) static PAGES: [Page; 33] = [
     page!("compose"),
     page!("from-compose"),
     page!("compose-files"),
+    page!("updates"),
     page!("stacks"),
     page!("sidecars"),
     page!("schedules"),

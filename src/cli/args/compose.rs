@@ -16,7 +16,7 @@ pub struct Compose {
     /// has no effect: the names of containers keep their hyphens
     #[argh(switch)]
     pub compatibility: bool,
-    /// print what "up", "create" or "scale" would change, and change nothing
+    /// print what "up", "update", "create" or "scale" would change, and change nothing
     #[argh(switch)]
     pub dry_run: bool,
     /// has no effect: each node limits its own work
@@ -78,6 +78,7 @@ pub enum ComposeCommand {
     Top(containers::Top),
     Unpause(containers::Unpause),
     Up(Up),
+    Update(Update),
     Version(containers::Version),
     Volumes(containers::Volumes),
     Wait(containers::Wait),
@@ -580,6 +581,33 @@ pub struct Up {
     /// fail after this many seconds of waiting
     #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
     pub wait_timeout: Option<u64>,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}
+
+/// Update services to the newest images of their tags, and roll back if one fails
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "update", note = "[SERVICE...]")]
+pub struct Update {
+    /// list the outdated services, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
+    /// seconds for which a new container must work (default 15)
+    #[argh(option, arg_name = "uint", default = "15", from_str_fn(value::uint))]
+    pub monitor: u64,
+    /// in a rollback, also restore the data from before the update; needs a standby
+    #[argh(switch)]
+    pub restore_data: bool,
+    /// try failed images again, and continue an unfinished update
+    #[argh(switch)]
+    pub retry: bool,
+    /// roll back an unfinished update
+    #[argh(switch)]
+    pub rollback: bool,
+    /// seconds for a service to become healthy or complete (default 600)
+    #[argh(option, arg_name = "uint", default = "600", from_str_fn(value::uint))]
+    pub wait_timeout: u64,
     /// only these services
     #[argh(positional)]
     pub services: Vec<String>,

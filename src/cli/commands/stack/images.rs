@@ -121,7 +121,7 @@ impl<'a> Images<'a> {
 
 /// Pulls the tag of `pinned` if this node has pulled another image under it. Creation times need
 /// not order the two, so a later `up` could go back to the old one.
-fn update_own_tag(ctx: &Context, pinned: &str) {
+pub(super) fn update_own_tag(ctx: &Context, pinned: &str) {
     let Some((tag, digest)) = pinned.split_once('@') else { return };
     let own: ImageInspect =
         ctx.client.get(&format!("/images/{}/json", encode(tag))).unwrap_or_default();

@@ -27,6 +27,7 @@ mod rollout;
 mod services;
 mod socket;
 mod standbys;
+mod update_state;
 
 use crate::cli::args::stack::StackCommand;
 use crate::cli::context::Context;

@@ -11,7 +11,7 @@ use crate::model::compose_labels::mark_recreated;
 
 /// The service label with a checksum of the dependencies that have `restart: true`. It makes the
 /// restart due until the service is written, even if the deploy is interrupted.
-const LABEL_DEPENDENCIES: &str = "skep.stack.dependencies";
+pub(super) const LABEL_DEPENDENCIES: &str = "skep.stack.dependencies";
 
 /// Raises `ForceUpdate` where a restart is due. Returns a warning for each service that stays down.
 pub(super) fn add(

@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::cluster::{Cluster, stack_of};
 use super::images::Images;
 use super::payloads::PayloadPlan;
+use super::update_state;
 use crate::base::collections::BTreeSet;
 use crate::cli::client::Client;
 use crate::cli::client::data::check_feature_level;
@@ -181,7 +182,9 @@ impl Planner<'_> {
         let check = |spec: &ServiceSpec, query: &str| {
             check(&client, self.cluster, spec, query, &self.releasing, self.outdated_networks)
         };
-        let check = match self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check) {
+        let pinned = self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check);
+        let keep_state = |pinned| update_state::keep(pinned, &desired, self.cluster, &check);
+        let check = match pinned.and_then(keep_state) {
             Ok(check) => check,
             Err(CliError::Daemon { message, .. }) => {
                 let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
@@ -246,7 +249,7 @@ fn check(
 }
 
 /// Covers the container without IDs, which are not known before its first deploy.
-fn checksum(mut container: ContainerSpec) -> u32 {
+pub(super) fn checksum(mut container: ContainerSpec) -> u32 {
     container.labels.remove(RECREATED);
     container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
     container.configs.iter_mut().for_each(|it| it.config_id.clear());

@@ -21,11 +21,12 @@ mod replicas;
 mod run;
 pub(in crate::cli::commands) mod standalone;
 mod up;
+mod update;
 mod volumes;
 
 use self::project::Deployed;
 use super::load::LoadOptions;
-use crate::cli::args::compose::{Compose, ComposeCommand, Up};
+use crate::cli::args::compose::{Compose, ComposeCommand, Up, Update};
 use crate::cli::context::{Context, Destination};
 use crate::cli::error::{CliError, plain};
 use crate::cli::parse::value;
@@ -55,7 +56,8 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
         ComposeCommand::Create(args) => dry_run(up::for_create(args)),
         ComposeCommand::Scale(args) => dry_run(up::for_scale(args)),
         ComposeCommand::Up(args) => dry_run(args),
-        _ => return Err(plain("--dry-run works only with up, create and scale")),
+        ComposeCommand::Update(args) => ComposeCommand::Update(Update { dry_run: true, ..args }),
+        _ => return Err(plain("--dry-run works only with up, update, create and scale")),
     };
     dispatch(command, files, ctx)
 }
@@ -133,5 +135,6 @@ fn dispatch(
             lifecycle::stop(progress, &project.name, project.selected(), args.timeout)
         }
         ComposeCommand::Up(args) => up::run(&args, files, progress),
+        ComposeCommand::Update(args) => update::run(&args, &find(files, &args.services)?, ctx),
     }
 }
