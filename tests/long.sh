@@ -82,6 +82,7 @@ stage_postgres() {
   tests/long/postgres/accidents.sh
   tests/long/postgres/dump.sh
   tests/long/postgres/faults.sh
+  tests/long/postgres/update.sh
 }
 
 # PostgreSQL and SQLite stay intact and keep every copied row in COUNT (default 100) failovers.

@@ -26,7 +26,7 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 33] = [
+pub(crate) static PAGES: [Page; 34] = [
     page!("first-cluster"),
     page!("two-machines"),
     page!("https"),

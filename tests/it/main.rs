@@ -23,6 +23,7 @@ mod cluster;
 mod code_lock;
 mod compose;
 mod compose_commands;
+mod compose_update;
 mod config_file;
 mod crash_recovery;
 mod daemon_info;

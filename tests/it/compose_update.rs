@@ -1,0 +1,331 @@
+//! `skep compose update` with a registry whose tags move.
+
+use std::fs;
+use std::process::{Child, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::json;
+
+use crate::busybox::archive;
+use crate::cluster::{Cluster, address};
+use crate::compose::Project;
+use crate::node::{CommandOutput, Node};
+use crate::test_registry::{Registry, push_archive};
+
+const UPDATE: &str = "-p app update --monitor 1";
+
+/// For an update that must fail. The long period makes that independent of the machine's speed.
+const FAILING_UPDATE: &str = "-p app update --monitor 60";
+
+const REGISTRY: &str = "10.9.0.1:5000";
+
+fn start(workers: usize) -> (Cluster, Registry) {
+    assert!(REGISTRY.starts_with(&address(0)));
+    let nodes = (0..=workers).map(|_| Node::start_with(&["--insecure-registry", REGISTRY]));
+    let cluster = Cluster::from_nodes(nodes.collect()).into_swarm(&vec!["worker"; workers]);
+    let registry = Registry::start(&cluster.nodes[0]);
+    (cluster, registry)
+}
+
+/// In `services`, `~` stands for the registry.
+fn project<'a>(cluster: &'a Cluster, services: &str) -> Project<'a> {
+    Project::new(&cluster.nodes[0], &services.replace('~', REGISTRY))
+}
+
+/// Pushes an image that runs `script` with `$V` set to `version`, and then sleeps.
+fn release(project: &Project<'_>, name: &str, version: u32, script: &str) {
+    let command = ["sh", "-c", &format!("trap exit TERM; {script}\nsleep 999 & wait")];
+    push(project, name, &json!({"Cmd": command, "Env": ["PATH=/bin", format!("V={version}")]}));
+}
+
+fn push(project: &Project<'_>, name: &str, config: &serde_json::Value) {
+    let (node, path) = (project.node, project.node.dir.join("release.tar"));
+    archive(&path, "release:1", &node.dir.join("busybox-root"), config);
+    push_archive(node, path.to_str().unwrap(), &format!("{REGISTRY}/{name}"));
+}
+
+fn version(project: &Project<'_>, service: &str) -> String {
+    project.ok(&format!("-p app exec {service} $ echo $V"))
+}
+
+fn log(project: &Project<'_>) -> String {
+    fs::read_to_string(project.path("data/log")).unwrap().trim().replace('\n', " ")
+}
+
+#[track_caller]
+fn assert_reports(project: &Project<'_>, code: i32, line: &str, text: &str) -> String {
+    let errors = project.exits(code, line).err;
+    assert!(errors.contains(text), "{errors}");
+    errors
+}
+
+#[track_caller]
+fn assert_up_changes_nothing(project: &Project<'_>, line: &str) {
+    let errors = project.exits(0, line).err;
+    assert!(!errors.contains("Updating") && !errors.contains("Restarting"), "{errors}");
+}
+
+/// Runs the printed command that ends with `flags`.
+fn choose(project: &Project<'_>, errors: &str, flags: &str) {
+    let mut commands = errors.lines().filter_map(|line| line.strip_prefix("  skep compose "));
+    let command = commands.find(|command| command.ends_with(flags)).expect(errors);
+    project.ok(&format!("{command} --monitor 1"));
+}
+
+/// Starts an update, and waits until `web` runs version 2.
+fn spawn_update(project: &Project<'_>) -> Child {
+    let child = project.command(FAILING_UPDATE).stderr(Stdio::piped()).spawn().unwrap();
+    let version = || project.command("exec web $ echo $V").output().unwrap().stdout;
+    project.node.wait("the new image", || (version() == b"2\n").then_some(()));
+    child
+}
+
+#[test]
+fn only_the_images_of_running_services_change() {
+    let (cluster, registry) = start(0);
+    let project = project(
+        &cluster,
+        "
+  web: {image: ~/web, depends_on: {job: {condition: service_completed_successfully}}}
+  job: {image: ~/job, volumes: ['./data:/data']}
+  loaded: {<<: *box, depends_on: {web: {condition: service_started, restart: true}}}
+  stopped: {image: ~/web}
+  never: {image: ~/web, pull_policy: never}
+  pinned: {image: '${PINNED}'}",
+    );
+    let release_all = |version| {
+        release(&project, "web", version, "");
+        release(&project, "job", version, "echo job$V >>/data/log; exit");
+    };
+    release_all(1);
+    let image = format!("{REGISTRY}/web:latest");
+    let pulled = project.node.ok(&["pull", &image]);
+    let digest = pulled.lines().find_map(|line| line.strip_prefix("Digest: ")).unwrap();
+    fs::write(project.path(".env"), format!("PINNED={image}@{digest}")).unwrap();
+    assert_reports(&project, 1, UPDATE, "no container to update");
+    project.ok("up -d");
+    project.ok("stop stopped");
+    assert_reports(&project, 0, UPDATE, "Nothing to update");
+    assert_reports(&project, 1, "update wbe", "did you mean web");
+    assert_reports(&project, 1, "update --rollback", "no unfinished update");
+
+    release_all(2);
+    let outdated = project.ok("update --dry-run");
+    assert_eq!(outdated.matches("Would update").count(), 2, "{outdated}");
+    assert_eq!(project.ok("--dry-run update web"), outdated);
+    assert!(!project.ok("update --dry-run job").contains("app_web"));
+    let file = fs::read(project.path("compose.yaml")).unwrap();
+    project.write("\n  web: {<<: *box, environment: {V: edited}}");
+    assert_reports(&project, 0, "update --monitor 1", "Restarting service app_loaded");
+    fs::write(project.path("compose.yaml"), file).unwrap();
+    assert_eq!(["web", "never", "pinned"].map(|name| version(&project, name)), ["2", "1", "1"]);
+    assert!(project.states().contains("stopped=exited"));
+    assert_eq!(log(&project), "job1 job2");
+    assert!(project.node.api("/services/app_web")["PreviousSpec"].to_string().contains(digest));
+    assert_up_changes_nothing(&project, "up -d loaded");
+    drop(registry);
+    assert_reports(&project, 1, UPDATE, "nothing was updated");
+}
+
+#[test]
+fn a_late_crash_is_rolled_back_and_its_digest_is_skipped() {
+    let (cluster, _registry) = start(0);
+    let project = project(
+        &cluster,
+        "
+  web: {image: ~/web, restart: always, volumes: ['./:/config:ro']}
+  cache: {image: ~/cache}
+  db: {image: ~/cache, volumes: [/data]}",
+    );
+    release(&project, "web", 1, "");
+    release(&project, "cache", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "test -e /config/fixed || { sleep 2; exit 3; }");
+    release(&project, "cache", 2, "");
+    let versions = || ["web", "cache", "db"].map(|name| version(&project, name));
+    assert_reports(&project, 1, FAILING_UPDATE, "have their previous images");
+    assert_eq!(versions(), ["1"; 3]);
+    assert_up_changes_nothing(&project, "up -d");
+    project.ok("pull web");
+    assert_up_changes_nothing(&project, "up -d");
+    assert_reports(&project, 0, UPDATE, "has failed before");
+    assert_eq!(versions(), ["1", "2", "2"]);
+    fs::write(project.path("fixed"), "").unwrap();
+    project.ok(&format!("{UPDATE} --retry"));
+    assert_eq!(versions(), ["2"; 3]);
+}
+
+#[test]
+fn a_service_with_a_database_is_not_downgraded_unasked() {
+    let (cluster, registry) = start(0);
+    let project = project(
+        &cluster,
+        "\n  web: {image: ~/web, depends_on: [db]}\n  db: {<<: *box, volumes: [/data]}",
+    );
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "exit 3");
+    assert_reports(&project, 1, "update --restore-data", "needs a current standby");
+    assert_eq!(version(&project, "web"), "1");
+    let errors = assert_reports(&project, 1, FAILING_UPDATE, "The new images stay");
+    assert!(!errors.contains("--restore-data"), "{errors}");
+    assert_reports(&project, 1, UPDATE, "app_web is unfinished");
+    release(&project, "web", 3, "");
+    choose(&project, &errors, "--retry");
+    assert_eq!(version(&project, "web"), "3");
+
+    release(&project, "web", 4, "exit 0");
+    assert_reports(&project, 1, FAILING_UPDATE, "exited with status 0");
+    release(&project, "web", 5, "exit 3");
+    project.exits(1, &format!("{FAILING_UPDATE} --retry"));
+    project.ok("pull web");
+    project.node.ok(&["image", "prune", "-f"]);
+    let labels = project.node.api("/services/app_web")["Spec"]["Labels"].take();
+    project.node.ok(&["image", "inspect", labels["skep.update.previous-image"].as_str().unwrap()]);
+    drop(registry);
+    project.node.ok(&["image", "prune", "-af"]);
+    assert_reports(&project, 1, "update --rollback --wait-timeout 20", "no node has");
+    let _registry = Registry::start(project.node);
+    choose(&project, &errors, "--rollback");
+    assert_eq!(version(&project, "web"), "3");
+}
+
+#[test]
+fn the_restored_data_has_the_last_write_and_none_of_the_new_image() {
+    let (cluster, _registry) = start(1);
+    let project = project(&cluster, "\n  web: {image: ~/web, volumes: ['./data:/data']}");
+    let script = "trap 'echo stop$V >>/data/log; exit' TERM; echo start$V >>/data/log";
+    release(&project, "web", 1, script);
+    project.ok("up -d");
+    let data = project.path("data").display().to_string();
+    project.node.ok(&[
+        "volume",
+        "standby",
+        "add",
+        "--interval=1h",
+        "--max-pause=20s",
+        "--history-size=1",
+        &data,
+    ]);
+    release(&project, "web", 2, &format!("{script}; exit 3"));
+    let line = format!("{FAILING_UPDATE} --restore-data");
+    assert_reports(&project, 1, &line, "have their previous images");
+    assert_eq!(log(&project), "start1 stop1 start1");
+    assert_up_changes_nothing(&project, "up -d");
+}
+
+#[test]
+fn an_interrupted_update_marks_no_digest() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web}");
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "");
+    for (signal, code, expected) in [(Signal::SIGINT, Some(130), "1"), (Signal::SIGKILL, None, "2")]
+    {
+        let mut child = spawn_update(&project);
+        kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
+        assert_eq!(child.wait().unwrap().code(), code);
+        assert_eq!(version(&project, "web"), expected);
+    }
+    assert_up_changes_nothing(&project, "up -d");
+    choose(&project, &assert_reports(&project, 1, UPDATE, "is unfinished"), "--retry");
+    assert_reports(&project, 0, UPDATE, "Nothing to update");
+}
+
+#[test]
+fn a_dead_node_marks_no_digest() {
+    let (cluster, _registry) = start(1);
+    let project = project(&cluster, "
+  web: {image: ~/web, depends_on: [cache, loaded], deploy: {placement: {constraints: [node.role==manager]}}}
+  cache: {image: ~/cache, deploy: &worker {placement: {constraints: [node.role==worker]}}}
+  loaded: {<<: *box, deploy: *worker}");
+    release(&project, "web", 1, "");
+    release(&project, "cache", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "until test -e /crash; do sleep 0.1; done; sleep 1; exit 3");
+    let child = spawn_update(&project);
+    cluster.set_link(1, "down");
+    project.ok("exec web touch /crash");
+    let output = CommandOutput::from_output(child.wait_with_output().unwrap());
+    assert!(output.code == 1 && output.err.contains("does not count as failed"), "{output:?}");
+    assert_reports(&project, 1, UPDATE, "Nothing was updated");
+    cluster.set_link(1, "up");
+    cluster.wait_state(0, 1, "ready");
+    project.ok("up -d");
+    release(&project, "cache", 2, "");
+    project.ok(UPDATE);
+    assert_eq!(["web", "cache"].map(|name| version(&project, name)), ["2"; 2]);
+}
+
+#[test]
+fn images_that_never_become_ready_are_rolled_back() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web, stop_signal: SIGKILL, scale: 2}");
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    let unhealthy = |retries: u32| {
+        let check = json!({"Test": ["CMD", "false"], "Interval": 200_000_000, "Retries": retries});
+        json!({"Cmd": ["sleep", "999"], "Healthcheck": check})
+    };
+    for (config, cause) in [
+        (unhealthy(1), "its health check fails"),
+        (unhealthy(999), "not ready after 15 s"),
+        (json!({"Cmd": ["/missing"]}), "/missing"),
+    ] {
+        push(&project, "web", &config);
+        let errors = assert_reports(&project, 1, &format!("{UPDATE} --wait-timeout 15"), cause);
+        assert!(errors.contains("have their previous images"), "{errors}");
+        assert_reports(&project, 0, UPDATE, "has failed before");
+    }
+}
+
+#[test]
+fn an_image_that_moves_its_volume_is_refused() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  db: {image: ~/db, stop_signal: SIGKILL}");
+    push(&project, "db", &json!({"Cmd": ["sleep", "999"], "Volumes": {"/old": {}}}));
+    project.ok("up -d");
+    project.ok("exec db touch /old/row");
+    push(&project, "db", &json!({"Cmd": ["sleep", "999"], "Volumes": {"/new": {}}}));
+    assert_reports(&project, 1, UPDATE, "'skep compose up -d --pull always db'");
+    project.ok("up -d --pull always db");
+    push(&project, "db", &json!({"Cmd": ["sleep", "998"], "Volumes": {"/new": {}}}));
+    assert!(project.ok(UPDATE).starts_with("Updated service app_db"));
+}
+
+#[test]
+fn a_user_without_a_login_updates_a_worker_with_the_stored_one() {
+    let (cluster, registry) = start(1);
+    let project = project(
+        &cluster,
+        "\n  web: {image: ~/web, deploy: {placement: {constraints: [node.role==worker]}}}",
+    );
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "");
+    drop(registry);
+    let _registry = Registry::start_private(project.node, "ann", "secret");
+    assert_reports(&project, 1, UPDATE, "nothing was updated");
+    project.node.ok(&["login", "-u", "ann", "-p", "secret", REGISTRY]);
+    project.ok("up -d");
+    project.node.ok(&["logout", REGISTRY]);
+    project.ok(UPDATE);
+    assert_eq!(version(&project, "web"), "2");
+}
+
+#[test]
+fn a_rollback_by_the_leader_leaves_an_update_with_data_unfinished() {
+    let (cluster, _registry) = start(0);
+    let project = project(
+        &cluster,
+        "\n  db: {image: ~/db, volumes: [/data], deploy: {update_config: {failure_action: rollback}}}",
+    );
+    release(&project, "db", 1, "");
+    project.ok("up -d");
+    release(&project, "db", 2, "exit 3");
+    project.exits(1, FAILING_UPDATE);
+    choose(&project, &assert_reports(&project, 1, UPDATE, "is unfinished"), "--rollback");
+    assert_reports(&project, 0, UPDATE, "has failed before");
+}
