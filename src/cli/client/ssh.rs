@@ -126,8 +126,10 @@ impl Ssh {
         ssh.arg(self.target.remote_command()).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = ssh.spawn().map_err(spawn_error)?;
         let mut start = [0; 5];
-        let has_output =
-            child.stdout.take().is_some_and(|mut it| it.read(&mut start).is_ok_and(|n| n > 0));
+        let has_output = child
+            .stdout
+            .take()
+            .is_some_and(|mut stdout| stdout.read(&mut start).is_ok_and(|n| n > 0));
         let status = child.wait().map_err(spawn_error)?;
         let reason = match status.code() {
             Some(COMMAND_NOT_FOUND) => "the node has no 'skep' on the PATH of ssh commands",

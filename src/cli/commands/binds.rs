@@ -38,7 +38,7 @@ pub(super) fn explain_renames(
 /// Lists the paths within `data` that services write to, if there are any.
 pub(super) fn written(data: &[String], client: &Client) -> Result<Option<String>, CliError> {
     let ClusterVolumeList { mut binds, .. } = client.get("/skep/volumes")?;
-    binds.retain(|it| it.written && data.iter().any(|root| contains(root, &it.name)));
+    binds.retain(|bind| bind.written && data.iter().any(|root| contains(root, &bind.name)));
     let paths = Vec::from_iter(binds.iter().map(|it| escape::single_line(&it.name))).join(", ");
     Ok(Some(paths).filter(|it| !it.is_empty()))
 }

@@ -39,7 +39,8 @@ const TYPES: [ObjectType; 9] = [
 
 /// Prints the objects as one JSON array, or each through a template.
 pub(in crate::cli) fn any(args: &InspectAny, ctx: &mut Context) -> Result<(), CliError> {
-    let is_selected = |it: &&ObjectType| args.kind.as_ref().is_none_or(|kind| kind == it.name);
+    let is_selected =
+        |object_type: &&ObjectType| args.kind.as_ref().is_none_or(|kind| kind == object_type.name);
     let types: Vec<&ObjectType> = TYPES.iter().filter(is_selected).collect();
     let kind = args.kind.as_deref().unwrap_or("object");
     if types.is_empty() {

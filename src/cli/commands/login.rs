@@ -107,7 +107,7 @@ fn verify_saved_login(
 ) -> Result<Option<AuthConfig>, CliError> {
     // A new login replaces an unreadable one.
     let existing =
-        config.login(registry).or_else(|it| ctx.print_error(&it.to_string()).map(|()| None));
+        config.login(registry).or_else(|error| ctx.print_error(&error.to_string()).map(|()| None));
     let Some(login) = existing? else { return Ok(None) };
     ctx.print_line(&format!("Authenticating with existing credentials from {config}..."))?;
     match ctx.client.post("/auth", &login) {

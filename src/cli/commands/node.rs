@@ -206,7 +206,8 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
         }
     }
     // Scripts that read one field do not wait for the nodes.
-    let shows_warnings = |it: &str| ["Warnings", "json"].iter().any(|word| it.contains(word));
+    let shows_warnings =
+        |template: &str| ["Warnings", "json"].iter().any(|word| template.contains(word));
     if is_pretty || args.format.as_deref().is_none_or(shows_warnings) {
         node_warnings::add_to_json(&ctx.client, &mut found)?;
     }

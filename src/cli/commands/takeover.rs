@@ -145,10 +145,10 @@ fn become_leader(plan: &TakeoverPlan, snapshot: &[u8], ctx: &mut Context) -> Res
 /// Returns the errors of the services that should have started, but have not.
 fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<String>, CliError> {
     let (start, mut services) = (Instant::now(), ctx.client.get::<Vec<Service>>("/services")?);
-    services.retain(|it| {
-        it.spec.mode.replicated.is_some()
-            && !it.is_held()
-            && plan.stranded.iter().all(|data| !data.services.contains(&it.spec.name))
+    services.retain(|service| {
+        service.spec.mode.replicated.is_some()
+            && !service.is_held()
+            && plan.stranded.iter().all(|data| !data.services.contains(&service.spec.name))
     });
     ctx.flush()?;
     loop {

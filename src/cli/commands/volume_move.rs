@@ -126,7 +126,9 @@ impl Evacuation {
         let binds = listed.binds.iter().filter(|it| it.claimed && !it.services.is_empty());
         for copy in listed.volumes.iter().chain(binds).filter(|it| it.node_id == from && !it.remote)
         {
-            let includes = |it: &&VolumeMove| it.volumes.iter().any(|it| overlaps(it, &copy.name));
+            let includes = |volume_move: &&VolumeMove| {
+                volume_move.volumes.iter().any(|volume| overlaps(volume, &copy.name))
+            };
             let has_left = |it: &Standby| {
                 it.holder_id != from && (it.covers(&copy.name) || it.excluded.contains(&copy.name))
             };

@@ -37,7 +37,8 @@ pub(crate) fn merge(files: &[String], flags: &[String]) -> Result<Vec<String>, C
 /// Warns about the values from files that a shell would read differently. `variables` is the
 /// result of [`merge`]. Values can be secret, so a warning does not show them.
 pub(crate) fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
-    let from_files = variables.iter().filter(|it| flags.iter().all(|flag| name(flag) != name(it)));
+    let from_files =
+        variables.iter().filter(|variable| flags.iter().all(|flag| name(flag) != name(variable)));
     let warning = |(name, value): (&str, &str)| {
         let is_quoted = |quote| value.strip_prefix(quote).is_some_and(|it| it.ends_with(quote));
         let part = if is_quoted('"') || is_quoted('\'') {

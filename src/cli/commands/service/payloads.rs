@@ -60,7 +60,7 @@ pub(crate) fn apply_changes<R: Reference>(
     for name in remove.iter().filter(|name| references.iter().all(|it| it.source() != *name)) {
         ctx.print_error(&format!("warning: the service has no {kind} {name} to remove"))?;
     }
-    references.retain(|it| !remove.iter().any(|name| name == it.source()));
+    references.retain(|reference| !remove.iter().any(|name| name == reference.source()));
     if add.is_empty() {
         return Ok(());
     }

@@ -92,7 +92,7 @@ pub(super) fn check_ports(
 /// Whether the manager refuses two services with these ports of the same number.
 fn ports_conflict(a: &PortConfig, b: &PortConfig) -> bool {
     let address =
-        |it: &PortConfig| it.host_ip.parse::<IpAddr>().ok().filter(|it| !it.is_unspecified());
+        |port: &PortConfig| port.host_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
     let addresses_differ = address(a).zip(address(b)).is_some_and(|(a, b)| a != b);
     let interfaces_differ =
         !a.interface.is_empty() && !b.interface.is_empty() && a.interface != b.interface;

@@ -172,8 +172,8 @@ fn is_shared(desired: &Wanted, version: &Payload) -> bool {
 
 /// The name for the version after `versions`.
 fn next_name(first: &str, versions: &[&Payload], existing: &[Payload]) -> String {
-    let number = |it: &&Payload| {
-        let suffix = it.spec.name.rsplit_once(".v").filter(|_| it.spec.name != first);
+    let number = |payload: &&Payload| {
+        let suffix = payload.spec.name.rsplit_once(".v").filter(|_| payload.spec.name != first);
         suffix.and_then(|(_, number)| number.parse::<u32>().ok()).unwrap_or(1)
     };
     let mut next = versions.iter().map(number).max().map_or(1, |last| u64::from(last) + 1);

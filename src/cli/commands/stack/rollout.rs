@@ -116,8 +116,9 @@ impl<'a> Rollout<'a> {
 
     fn report_node_warnings(&self, ctx: &mut Context) -> Result<(), CliError> {
         // A repeated `up` starts nothing, so it checks the nodes only for published ports.
-        let needs_check = |it: &ServicePlan| {
-            it.needs_write() || it.desired.spec.endpoint_spec.iter().any(|it| !it.ports.is_empty())
+        let needs_check = |plan: &ServicePlan| {
+            plan.needs_write()
+                || plan.desired.spec.endpoint_spec.iter().any(|endpoint| !endpoint.ports.is_empty())
         };
         if self.plan.defaults == Defaults::Compose && !self.plan.services.iter().any(needs_check) {
             return Ok(());

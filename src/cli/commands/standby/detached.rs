@@ -35,8 +35,9 @@ pub(super) fn find(
     name: &str,
     node: Option<&str>,
 ) -> Result<Option<Detached>, CliError> {
-    let is_meant = |it: &Standby| {
-        it.covers(name) && node.is_none_or(|node| node == it.node_id || node == it.node_name)
+    let is_meant = |standby: &Standby| {
+        standby.covers(name)
+            && node.is_none_or(|node| node == standby.node_id || node == standby.node_name)
     };
     if fetch(client).map_err(with_hint)?.iter().any(is_meant) {
         return Ok(None);

@@ -39,13 +39,13 @@ impl Points {
             (client.clone(), "this node".to_owned())
         } else {
             // A removed volume is no longer copied, but is still in the history of its group.
-            let has_points = |it: &Standby| {
+            let has_points = |standby: &Standby| {
                 node.is_none()
-                    && !it.covers(name)
+                    && !standby.covers(name)
                     && client
-                        .on_node(&it.node_id)
+                        .on_node(&standby.node_id)
                         .get::<Vec<RestorePoint>>(&path)
-                        .is_ok_and(|it| !it.is_empty())
+                        .is_ok_and(|points| !points.is_empty())
             };
             let standby = find(client, name, node)
                 .or_else(|error| fetch(client)?.into_iter().find(has_points).ok_or(error))?;
@@ -65,10 +65,9 @@ impl Points {
         let seconds =
             time.map(|it| parse_time("at", it, age::now(), age::local_zone)).transpose()?;
         let limit = seconds.and_then(|it| it.split('.').next()?.parse().ok()).unwrap_or(i64::MAX);
-        let found = self
-            .all
-            .iter()
-            .rfind(|it| age::parse_micros(&it.time).is_some_and(|it| it / 1_000_000 <= limit));
+        let found = self.all.iter().rfind(|point| {
+            age::parse_micros(&point.time).is_some_and(|micros| micros / 1_000_000 <= limit)
+        });
         found.ok_or_else(|| {
             plain(format!(
                 "the oldest restore point is of {}: see 'skep volume history'",

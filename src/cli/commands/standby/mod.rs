@@ -87,10 +87,10 @@ fn print_notices(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
 
 fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     let (name, node) = (normalize(&args.volume), node_id(&ctx.client, args.node.as_deref())?);
-    let is_meant = |it: &Standby| {
-        it.covers(&name)
-            && it.state != "removing"
-            && node.as_ref().is_none_or(|id| [&it.node_id, &it.holder_id].contains(&id))
+    let is_meant = |standby: &Standby| {
+        standby.covers(&name)
+            && standby.state != "removing"
+            && node.as_ref().is_none_or(|id| [&standby.node_id, &standby.holder_id].contains(&id))
     };
     let old = fetch(&ctx.client)?.into_iter().find(is_meant).unwrap_or_default().settings;
     // A default maximum age follows a new interval.

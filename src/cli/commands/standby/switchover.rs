@@ -31,10 +31,10 @@ pub(in crate::cli::commands) fn between(
         return Ok(all);
     }
     let (from, to) = (node_id(client, from)?, node_id(client, to)?);
-    all.retain(|it| {
-        it.state != "removing"
-            && from.iter().all(|id| *id == it.holder_id)
-            && to.iter().all(|id| *id == it.node_id)
+    all.retain(|standby| {
+        standby.state != "removing"
+            && from.iter().all(|id| *id == standby.holder_id)
+            && to.iter().all(|id| *id == standby.node_id)
     });
     let mut sorted =
         Vec::from_iter(all.extract_if(.., |it| matches!(&*it.state, "current" | "promoting")));

@@ -229,7 +229,7 @@ fn parse_statement(word: &str, text: &str) -> Result<Pipe, TemplateError> {
 fn split_bindings(text: &str) -> (Bindings, &str) {
     let is_variable = |name: &String| {
         let identifier = name.strip_prefix('$');
-        identifier.is_some_and(|it| it.chars().all(|c| c.is_alphanumeric() || c == '_'))
+        identifier.is_some_and(|text| text.chars().all(|c| c.is_alphanumeric() || c == '_'))
     };
     for (operator, is_declaration) in [(":=", true), ("=", false)] {
         if let Some((front, rest)) = text.split_once(operator) {

@@ -57,7 +57,8 @@ fn add_keys(text: &str, arguments: &[&str]) -> Option<Keyed> {
             return None;
         }
         let declared = words.iter().skip(1).filter(|_| words[0].eq_ignore_ascii_case("arg"));
-        for argument in declared.filter_map(|it| arguments.iter().find(|arg| name(arg) == name(it)))
+        for argument in declared
+            .filter_map(|declaration| arguments.iter().find(|arg| name(arg) == name(declaration)))
         {
             let key = format!("SKEP_CACHE_{:016x}", XxHash3_64::oneshot(argument.as_bytes()));
             keyed.text += &format!("ARG {key}\n");

@@ -62,7 +62,7 @@ impl Layout {
         remove_abandoned(&parent);
         let created = nix::unistd::mkdtemp(&parent.join("skep-build-XXXXXX"));
         let directory = created.map_err(io::Error::from).map_err(file_error(&parent))?;
-        let lock = File::open(&directory).and_then(|it| it.lock_shared().map(|()| it));
+        let lock = File::open(&directory).and_then(|file| file.lock_shared().map(|()| file));
         let layout =
             Self { _lock: lock.map_err(file_error(&parent))?, directory, manifests: Vec::new() };
         fs::create_dir_all(layout.blobs()).map_err(file_error(&parent))?;

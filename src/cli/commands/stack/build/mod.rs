@@ -81,10 +81,12 @@ fn dependencies_first(stack: &Stack) -> Vec<&Service> {
     let (mut rest, mut sorted): (Vec<&Service>, _) = (stack.services.iter().collect(), Vec::new());
     while !rest.is_empty() {
         let is_left = |name: &String| rest.iter().any(|it| it.spec.name == *name);
-        let has_contexts =
-            |it: &&Service| !it.build.iter().flat_map(|it| &it.context_services).any(is_left);
-        let is_ready = |it: &&Service| {
-            has_contexts(it) && !it.depends_on.iter().any(|it| is_left(&it.service))
+        let has_contexts = |service: &&Service| {
+            !service.build.iter().flat_map(|build| &build.context_services).any(is_left)
+        };
+        let is_ready = |service: &&Service| {
+            has_contexts(service)
+                && !service.depends_on.iter().any(|dependency| is_left(&dependency.service))
         };
         let next = rest.iter().position(is_ready).or_else(|| rest.iter().position(has_contexts));
         sorted.push(rest.remove(next.unwrap_or(0)));

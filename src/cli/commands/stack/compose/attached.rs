@@ -177,8 +177,9 @@ impl<'a> Attached<'a> {
             (State::fetch(client, &self.project)?, std::mem::take(&mut self.retried));
         for spec in stack.services.iter_mut().map(|it| &mut it.spec) {
             let mut running = state.tasks.iter().filter(|it| is_running(it));
-            let current =
-                running.find_map(|it| state.service_of(it).filter(|it| it.spec.name == spec.name));
+            let current = running.find_map(|task| {
+                state.service_of(task).filter(|service| service.spec.name == spec.name)
+            });
             let policy = current.and_then(|it| it.spec.task_template.restart_policy.as_ref());
             if retried.contains(&spec.name) && policy.is_none_or(|it| it.condition == "none") {
                 "none".clone_into(

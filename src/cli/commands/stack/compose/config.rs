@@ -69,7 +69,7 @@ fn list(
             check_services(root, &named)?;
             let hash = |it: &Node| crc32fast::hash(json(it.clone()).to_string().as_bytes());
             let services =
-                services.filter(|it| named.is_empty() || named.iter().any(|key| key == it.0));
+                services.filter(|entry| named.is_empty() || named.iter().any(|key| key == entry.0));
             services.map(|(key, it)| format!("{key} {:08x}", hash(it))).collect()
         }
         _ => return Ok(None),

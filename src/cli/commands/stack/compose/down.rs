@@ -32,7 +32,10 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
         let key = key_of(&service.spec);
         let is_inactive = project.file.iter().any(|it| it.inactive.contains_key(key));
         let is_orphan = !is_inactive
-            && project.file.iter().any(|it| it.root.entries_at("services").all(|it| it.0 != key));
+            && project
+                .file
+                .iter()
+                .any(|file| file.root.entries_at("services").all(|entry| entry.0 != key));
         if project.selects(key) || (is_orphan && remove_orphans) {
             removed.push(service);
         } else if project.keys.is_empty() {

@@ -138,8 +138,8 @@ impl Follower {
         let exists = |id: &String| state.tasks.iter().any(|it| it.id == *id);
         self.opened.retain(exists);
         self.announced.retain(exists);
-        logs.retain(|id, it| {
-            it.reader.is_some() || state.tasks.iter().any(|it| container_id(it) == id)
+        logs.retain(|id, log| {
+            log.reader.is_some() || state.tasks.iter().any(|task| container_id(task) == id)
         });
         is_incomplete |= logs.values().flat_map(|it| &it.reader).any(|it| !exists(&it.0));
         self.logs = Some(logs);

@@ -198,9 +198,9 @@ fn roll_out(
         let mut plan = ServicePlan { current: Some(current.clone()), ..<_>::default() };
         (plan.desired.spec, plan.desired.depends_on) =
             (current.spec.clone(), dependencies(&current.spec));
-        plan.desired
-            .depends_on
-            .retain(|it| snapshot.services.iter().any(|other| other.spec.name == it.service));
+        plan.desired.depends_on.retain(|dependency| {
+            snapshot.services.iter().any(|other| other.spec.name == dependency.service)
+        });
         plan
     };
     let mut diagnostics = Diagnostics::default();

@@ -132,8 +132,8 @@ pub(super) fn set_command(
     let (container, command) = (container(&mut job.spec), args.words[1..].to_vec());
     let in_file =
         project.root.get("services").and_then(|it| it.get(&args.words[0])?.get("entrypoint"));
-    let mut is_cleared =
-        in_file.is_some_and(|it| it.items().iter().all(|it| it.as_str() == Some("")));
+    let mut is_cleared = in_file
+        .is_some_and(|entrypoint| entrypoint.items().iter().all(|word| word.as_str() == Some("")));
     if let Some(text) = &args.entrypoint {
         container.command =
             words::parse(text).map_err(|error| plain(format!("invalid --entrypoint: {error}")))?;

@@ -81,7 +81,10 @@ impl Deployed {
     /// Whether the command applies to the service with this name in the file.
     pub(super) fn selects(&self, key: &str) -> bool {
         if self.keys.is_empty() {
-            return self.file.iter().all(|it| it.root.entries_at("services").any(|it| it.0 == key));
+            return self
+                .file
+                .iter()
+                .all(|file| file.root.entries_at("services").any(|entry| entry.0 == key));
         }
         self.keys.iter().any(|it| it == key)
     }
@@ -101,7 +104,9 @@ impl Deployed {
         for node in nodes::reachable(client)? {
             let mut list: Vec<ContainerSummary> =
                 cluster::list(&node.client, "/containers/json?all=1", &self.name)?;
-            list.retain(|it| selected.iter().any(|service| is_of_service(it, service)));
+            list.retain(|container| {
+                selected.iter().any(|service| is_of_service(container, service))
+            });
             found.extend(list.into_iter().map(|it| (it, node.client.clone())));
         }
         found.sort_unstable_by(|a, b| a.0.names.cmp(&b.0.names));

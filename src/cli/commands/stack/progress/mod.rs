@@ -73,8 +73,10 @@ impl Progress {
         service: Option<&Service>,
         before: &Snapshot,
     ) -> Self {
-        let tasks =
-            before.tasks.iter().filter(|it| service.is_some_and(|owner| owner.id == it.service_id));
+        let tasks = before
+            .tasks
+            .iter()
+            .filter(|task| service.is_some_and(|owner| owner.id == task.service_id));
         let preexisting =
             tasks.filter(|task| has_ended(task)).map(|task| task.id.clone()).collect();
         let is_restarting = |tasks: &Vec<&Task>| match tasks.as_slice() {
@@ -168,7 +170,7 @@ impl Progress {
         };
         self.check_health(service, &latest, done > 0 && !is_job);
         self.pull = task_pull::combined(latest.iter().copied());
-        let waiting = slots.values().find(|it| it.last().is_some_and(|it| !is_settled(it)));
+        let waiting = slots.values().find(|slot| slot.last().is_some_and(|task| !is_settled(task)));
         if let Some(tasks) = waiting.filter(|_| !self.ready) {
             self.describe_waiting_slot(tasks, service);
         }

@@ -65,8 +65,9 @@ pub(in crate::cli::commands) fn remove(
 
 pub(in crate::cli::commands) fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     let until = args.filter.as_deref().map(parse_until).transpose()?.unwrap_or(i64::MAX);
-    let is_old =
-        |it: &Service| age::parse_micros(&it.created_at).is_some_and(|it| it / 1_000_000 < until);
+    let is_old = |service: &Service| {
+        age::parse_micros(&service.created_at).is_some_and(|micros| micros / 1_000_000 < until)
+    };
     let warning =
         "WARNING! This will remove the stopped containers of 'run' and 'create' on all nodes.";
     if !args.force && !confirm(ctx, warning)? {
