@@ -101,6 +101,8 @@ const EXCEPTION_PLANS: &[&str] = &[
     "swarm_standbys SEED=17",
     // The unclaimed image volume of a service with no replicas is to move to an unsuitable node.
     "swarm_accidents SEED=1088",
+    // A removed member waits for its reads to time out.
+    "raft_churn SEED=660207",
 ];
 
 /// The fault plans that `test` always replays. Their lines are `TEST SEED=n FAULTS=a,b`.

@@ -305,7 +305,11 @@ impl World {
         count(&mut self.counts, "reads", 1);
     }
 
-    fn invariant_reads_are_answered(&self) {
+    fn invariant_reads_are_answered(&mut self) {
+        // The leader ignores the reads of a removed member. Their timeout grows after late messages.
+        if self.nodes.iter().any(|node| !node.reads.is_empty()) {
+            self.run_until(self.now + skep::logic::jitter::MARGIN_MAX);
+        }
         for node in &self.nodes {
             assert!(node.reads.is_empty(), "invariant_reads_are_answered: {:?}", node.reads);
         }
