@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
 use super::client::Client;
-use super::error::{CliError, error_line};
+use super::error::{CliError, error_line, written};
 use crate::base::escape;
 
 /// Default width when there is no terminal.
@@ -109,11 +109,11 @@ impl Context {
             Destination::Stderr => &mut io::stderr(),
             Destination::Nowhere => return Ok(()),
         };
-        out.write_all(bytes).map_err(CliError::Output)
+        written(out.write_all(bytes))
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), CliError> {
-        self.out.flush().map_err(CliError::Output)
+        written(self.out.flush())
     }
 
     /// Flushes standard output, then writes a line to standard error.

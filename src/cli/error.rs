@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
 use crate::base::escape;
@@ -138,9 +139,25 @@ pub(crate) fn plain(text: impl Into<String>) -> CliError {
     CliError::Plain(text.into())
 }
 
+static IGNORES_OUTPUT_ERRORS: AtomicBool = AtomicBool::new(false);
+
+/// Lets a command that must not stop halfway continue after its terminal or pipe has closed.
+pub(crate) fn ignore_output_errors() {
+    IGNORES_OUTPUT_ERRORS.store(true, Ordering::Relaxed);
+}
+
+/// The result of a write to standard output or error.
+pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
+    if IGNORES_OUTPUT_ERRORS.load(Ordering::Relaxed) {
+        Ok(())
+    } else {
+        result.map_err(CliError::Output)
+    }
+}
+
 /// Writes a line to standard error.
 pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
-    writeln!(io::stderr(), "{}", escape::multi_line(text)).map_err(CliError::Output)
+    written(writeln!(io::stderr(), "{}", escape::multi_line(text)))
 }
 
 /// Makes `status` the command's exit status.

@@ -141,10 +141,13 @@ fn a_late_crash_is_rolled_back_and_its_digest_is_skipped() {
     release(&project, "web", 1, "");
     release(&project, "cache", 1, "");
     project.ok("up -d");
-    release(&project, "web", 2, "test -e /config/fixed || { sleep 2; exit 3; }");
+    release(&project, "web", 2, "test -e /config/fixed || { echo no table; sleep 2; exit 3; }");
     release(&project, "cache", 2, "");
     let versions = || ["web", "cache", "db"].map(|name| version(&project, name));
-    assert_reports(&project, 1, FAILING_UPDATE, "have their previous images");
+    let errors = assert_reports(&project, 1, FAILING_UPDATE, "have their previous images");
+    assert!(errors.contains("  | no table"), "{errors}");
+    let check = project.node.fails(&["check", "--cluster", "--strict"]);
+    assert!(check.out.contains("app_web: update failed"), "{check:?}");
     assert_eq!(versions(), ["1"; 3]);
     assert_up_changes_nothing(&project, "up -d");
     project.ok("pull web");
@@ -165,12 +168,14 @@ fn a_service_with_a_database_is_not_downgraded_unasked() {
     );
     release(&project, "web", 1, "");
     project.ok("up -d");
+    assert_reports(&project, 1, "update --restore-data --dry-run", "needs a current standby");
     release(&project, "web", 2, "exit 3");
     assert_reports(&project, 1, "update --restore-data", "needs a current standby");
     assert_eq!(version(&project, "web"), "1");
     let errors = assert_reports(&project, 1, FAILING_UPDATE, "The new images stay");
     assert!(!errors.contains("--restore-data"), "{errors}");
     assert_reports(&project, 1, UPDATE, "app_web is unfinished");
+    assert_reports(&project, 1, "update --retry --restore-data", "roll back first");
     release(&project, "web", 3, "");
     choose(&project, &errors, "--retry");
     assert_eq!(version(&project, "web"), "3");
@@ -225,6 +230,7 @@ fn an_interrupted_update_marks_no_digest() {
     for (signal, code, expected) in [(Signal::SIGINT, Some(130), "1"), (Signal::SIGKILL, None, "2")]
     {
         let mut child = spawn_update(&project);
+        assert_reports(&project, 1, "update --rollback", "is running");
         kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
         assert_eq!(child.wait().unwrap().code(), code);
         assert_eq!(version(&project, "web"), expected);
@@ -328,4 +334,40 @@ fn a_rollback_by_the_leader_leaves_an_update_with_data_unfinished() {
     project.exits(1, FAILING_UPDATE);
     choose(&project, &assert_reports(&project, 1, UPDATE, "is unfinished"), "--rollback");
     assert_reports(&project, 0, UPDATE, "has failed before");
+}
+
+#[test]
+fn an_update_outlasts_its_terminal() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web}");
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "until test -e /crash; do sleep 0.1; done; sleep 1; exit 3");
+    let mut child = spawn_update(&project);
+    drop(child.stderr.take());
+    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGHUP).unwrap();
+    project.ok("exec web touch /crash");
+    assert_eq!(child.wait().unwrap().code(), Some(1));
+    assert_reports(&project, 0, UPDATE, "has failed before");
+}
+
+#[test]
+fn the_images_of_one_release_move_together() {
+    let (cluster, _registry) = start(0);
+    let project = project(
+        &cluster,
+        "\n  web: {image: ~/shop/web, scale: 2, ports: ['80:80']}\n  queue: {image: ~/shop/queue}",
+    );
+    release(&project, "shop/web", 1, "");
+    release(&project, "shop/queue", 1, "");
+    project.ok("up -d");
+    // The leader pauses after one task that cannot start.
+    push(&project, "shop/web", &json!({"Cmd": ["/missing"]}));
+    release(&project, "shop/queue", 2, "");
+    let errors = assert_reports(&project, 1, &format!("{UPDATE} --wait-timeout 60"), "/missing");
+    assert!(!errors.contains("not ready after"), "{errors}");
+    assert_reports(&project, 0, UPDATE, "app_queue: the new image of app_web has failed");
+    release(&project, "shop/web", 2, "");
+    project.ok(UPDATE);
+    assert_eq!(["web", "queue"].map(|name| version(&project, name)), ["2"; 2]);
 }

@@ -82,6 +82,14 @@ fn update(cluster: &mut Value, state: &str, age: i64) {
         json!({"State": state, "StartedAt": ago(age), "CompletedAt": ago(age)});
 }
 
+/// `compose update` has stopped the service, `age` seconds ago.
+fn stop_for_update(cluster: &mut Value, age: i64) {
+    cluster["service"]["UpdatedAt"] = ago(age).into();
+    cluster["service"]["Spec"]["Stopped"] = true.into();
+    cluster["service"]["Spec"]["Labels"] =
+        json!({"skep.update.previous-image": "web:1", "com.docker.stack.namespace": "app"});
+}
+
 fn job(cluster: &mut Value, mode: &str, desired: u64) {
     cluster["service"]["Spec"]["Mode"][mode] = json!({});
     cluster["service"]["JobStatus"] = json!({"JobIteration": {"Index": 1}});
@@ -106,6 +114,7 @@ fn an_ordinary_cluster_passes_the_strict_check() {
         ("running:5", |_| {}, ""),
         ("failed:100 running:95", job_retried_on_another_node, ""),
         ("preparing:5", |_| {}, ""),
+        ("shutdown:60", |state| stop_for_update(state, 60), ""),
         ("complete:500", |_| {}, ""),
         ("failed:100 running:95", |_| {}, ""),
         // The program waited for its database after a boot.
@@ -132,6 +141,7 @@ fn the_problems_of_the_dashboard_fail_only_the_strict_check() {
             |state| state["tasks"][4]["DesiredState"] = "running".into(),
             "crash loop",
         ),
+        ("shutdown:1000", |state| stop_for_update(state, 1000), "update unfinished"),
         ("failed:9 running:4", |_| {}, "restarted"),
         ("failed:9000", |_| {}, "down: web.1 failed"),
         ("shutdown:9000", |_| {}, "down: web.1 stopped"),

@@ -36,7 +36,7 @@ test_unattended() {
   expect "the site has the new image" 'A newer nginx' fetch "$site"
 
   push_nginx 'A broken nginx' /bin/false
-  await_report "cron reports the failed update" '^/UPDATE/1 .*web'
+  await_report "cron reports the failed update" '^/UPDATE/1 .*have their previous images'
   # shellcheck disable=SC2016 # The machine's shell expands the command.
   as root@pi1 'kill "$(cat /run/crond.pid)"'
   eventually "the site has the previous image" 'A newer nginx' fetch "$site"

@@ -7,12 +7,17 @@ use crate::cli::commands::stack::progress::is_periodic;
 use crate::cli::output::age;
 use crate::model::compose_labels::is_one_off;
 use crate::model::engine::service::Service;
+use crate::model::local_data::LABEL_NAMESPACE;
+use crate::model::update_labels::{FAILED_IMAGE, PREVIOUS_IMAGE};
 
 /// How long a failed task marks its service, even if its replacement runs.
 const RECENT_FAILURE: i64 = MINUTE;
 
 /// How long a failed update marks its service. It outlasts the interval of a periodic check.
 const RECENT_ROLLBACK: i64 = 15 * MINUTE;
+
+/// How long `compose update` is assumed to run after it has written a service.
+const UPDATE_DURATION: i64 = 15 * MINUTE;
 
 /// How long a task may wait for the ports or volumes of its predecessor during an update, and how
 /// long a stopped task may lack a successor.
@@ -32,6 +37,31 @@ enum Fault {
 
 /// `tasks` are those of the service, newest first.
 pub(crate) fn rate(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Health {
+    match rate_state(service, tasks, now) {
+        health if health.is_problem() => health,
+        health => rate_compose_update(service, tasks, now).unwrap_or(health),
+    }
+}
+
+/// Rates a service that `compose update` has abandoned or just rolled back.
+fn rate_compose_update(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Option<Health> {
+    let labels = &service.spec.labels;
+    if labels.contains_key(PREVIOUS_IMAGE) && !is_within(UPDATE_DURATION, &service.updated_at, now)
+    {
+        let reason =
+            format!("'skep compose -p {} update' lists the choices", labels.get(LABEL_NAMESPACE)?);
+        return Some(Health::new(Level::Warn, "Update unfinished", &reason));
+    }
+    let image = labels.get(FAILED_IMAGE)?;
+    let failed = tasks.iter().find(|RatedTask { task, is_current, .. }| {
+        !is_current
+            && task.spec.container_spec.iter().any(|container| container.image == *image)
+            && is_within(RECENT_ROLLBACK, &task.status.timestamp, now)
+    });
+    failed.map(|_| Health::new(Level::Warn, "Update failed", &format!("{image} did not work")))
+}
+
+fn rate_state(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Health {
     if let Some(health) = rate_without_tasks(service, now) {
         return health;
     }

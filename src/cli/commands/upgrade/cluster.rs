@@ -3,10 +3,10 @@
 //! The command stores no state. Each node completes or rolls back its own installation, also
 //! without this command, and the next run leaves out the nodes that have the release.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::release::{Release, ReleaseFile};
-use super::{REJOIN_TIMEOUT, wait_until};
+use super::{POLL_INTERVAL, REJOIN_TIMEOUT, wait_until};
 use crate::base::collections::BTreeSet;
 use crate::cli::args::host::Upgrade;
 use crate::cli::client::{Client, Payload, encode};
@@ -19,6 +19,9 @@ use crate::model::error_code::ErrorCode;
 
 /// How long the command waits for one node's installation and its rollback.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(420);
+
+/// How long that node may be silent.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The remedy for a node that no manager can upgrade.
 const BY_HAND: &str = "copy the folder to that node, and run 'sudo sh install.sh .' in it";
@@ -195,8 +198,17 @@ fn install(release: &Release, Target { client, file, .. }: &Target) -> Result<()
 }
 
 fn wait_until_idle(client: &Client) -> Result<NodeUpgrade, String> {
-    wait_until(client, INSTALL_TIMEOUT, |state| !state.is_busy)
-        .map_err(|reason| format!("it did not report the result of its upgrade {reason}"))
+    let deadline = Instant::now() + INSTALL_TIMEOUT;
+    while Instant::now() < deadline {
+        let state = wait_until(client, RESTART_TIMEOUT, |_| true).map_err(|reason| {
+            format!("its result is unknown, because it did not respond {reason}")
+        })?;
+        if !state.is_busy {
+            return Ok(state);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Err(format!("its upgrade is still running after {} s", INSTALL_TIMEOUT.as_secs()))
 }
 
 fn reason(error: CliError) -> String {

@@ -149,7 +149,8 @@ impl Rounds {
     }
 
     pub(super) fn end_fetch(&mut self, now: Time, image: String, error: Option<String>) {
-        let error = error.map(|error| format!("the standby lacks image {image}: {error}"));
+        let error =
+            error.map(|error| format!("cannot provide the standby with image {image}: {error}"));
         // A first failure may come from a restart of the node, so the next round tries again.
         let is_first = error.is_some() && self.fetched.get(&image).is_none_or(|it| it.1.is_none());
         self.fetched.insert(image, (if is_first { now } else { now + FETCH_INTERVAL }, error));

@@ -52,6 +52,7 @@ pub(super) fn standbys(
     points: &str,
 ) -> Result<Vec<Standby>, CliError> {
     let (all, mut chosen) = (standby::fetch(client)?, Vec::<Standby>::new());
+    let mut missing = Vec::new();
     for name in data {
         let covering = all.iter().filter(|standby| standby.covers(name));
         let usable =
@@ -67,12 +68,12 @@ pub(super) fn standbys(
             None if excluded.any(|outer| contains(outer, name)) => continue,
             None => format!("run 'skep volume standby add {}'", argument(name)),
         };
-        return Err(plain(format!(
+        missing.push(format!(
             "--restore-data needs a current standby of {}: {remedy}",
             describe(name)
-        )));
+        ));
     }
-    Ok(chosen)
+    if missing.is_empty() { Ok(chosen) } else { Err(plain(missing.join("\n"))) }
 }
 
 /// Creates a restore point with all writes up to this call. Returns its item of `RESTORE_POINTS`.

@@ -19,6 +19,10 @@ mod monitor;
 mod plan;
 mod updater;
 
+use std::io::ErrorKind;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
 use self::change::Change;
 use self::updater::Updater;
 use super::project::{Deployed, key_of};
@@ -33,6 +37,7 @@ use crate::model::update_labels::{LEVEL, PREVIOUS_IMAGE, RESTORE_POINTS};
 use crate::model::volume::argument;
 
 pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    let _lock = lock(&project.name, ctx)?;
     let mut before = Snapshot::fetch(&ctx.client, &project.name)?;
     before
         .services
@@ -61,6 +66,20 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
     lines.try_for_each(|line| ctx.print_line(&format!("{verb} {line}")))
 }
 
+/// Excludes other updates of the project from this machine, until the socket is closed. They would
+/// take this one for unfinished.
+fn lock(project: &str, ctx: &Context) -> Result<UnixDatagram, CliError> {
+    let name = format!("skep-update-{}-{project:.63}", ctx.client.brief_info()?.swarm.node_id);
+    let bound =
+        SocketAddr::from_abstract_name(name).and_then(|name| UnixDatagram::bind_addr(&name));
+    bound.map_err(|error| match error.kind() {
+        ErrorKind::AddrInUse => {
+            plain(format!("another update of project {project} is running: wait until it ends"))
+        }
+        _ => plain(format!("cannot lock project {project}: {error}")),
+    })
+}
+
 fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(), CliError> {
     if args.rollback && (args.retry || args.dry_run || !args.services.is_empty()) {
         return Err(plain(
@@ -87,10 +106,11 @@ fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(
             "project {project} has no unfinished update: 'skep service rollback SERVICE' undoes a \
              finished one"
         ))),
-        // The old restore point lacks the writes since then, and a new one would have migrated data.
-        Some(choices) if !args.rollback && (!args.retry || args.restore_data) => {
-            Err(plain(choices))
-        }
+        Some(choices) if args.retry && args.restore_data => Err(plain(format!(
+            "--retry cannot restore data that the unfinished update may have migrated: roll back \
+             first, or leave out --restore-data.\n{choices}"
+        ))),
+        Some(choices) if !args.rollback && !args.retry => Err(plain(choices)),
         Some(_) | None => Ok(()),
     }
 }
@@ -110,13 +130,14 @@ fn choices(args: &Update, project: &str, services: &[Service]) -> Option<String>
     let keys: String = args.services.iter().map(|key| format!(" {}", argument(key))).collect();
     let mut text = format!(
         "The update of {} is unfinished. See '{command} logs', and choose one:\n\
-         Try again with the newest images:\n  {command} update --retry{keys}\n\
+         Continue with the newest images, also if you have fixed the cause:\n  {command} update --retry{keys}\n\
          Return to the previous images, if they can read the current data:\n  {command} update --rollback",
         names.join(", ")
     );
-    if services.iter().any(|service| service.spec.labels.contains_key(RESTORE_POINTS)) {
+    let points = services.iter().find_map(|service| service.spec.labels.get(RESTORE_POINTS));
+    if let Some(time) = points.and_then(|points| points.split(['=', ',']).nth(1)) {
         text += &format!(
-            "\nReturn to the previous images and data, without the writes since the update:\n  \
+            "\nReturn to the previous images and data, and lose the writes since {time}:\n  \
              {command} update --rollback --restore-data"
         );
     }

@@ -1,12 +1,16 @@
 //! Decides whether the tasks of updated services work, and whether a failure is due to an image.
 
+use std::io::{BufRead as _, BufReader};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+
+use nix::sys::signal::{SigSet, Signal};
 
 use super::change::Change;
 use super::images::{NODE_TIMEOUT_SECS, inspect};
 use super::plan::find;
 use crate::base::collections::BTreeSet;
+use crate::base::escape;
 use crate::cli::args::compose::Update;
 use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
@@ -18,8 +22,9 @@ use crate::cli::commands::stack::progress::{
 };
 use crate::cli::commands::stack::services::image_of;
 use crate::cli::commands::stack::{cluster, hooks};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, error_line, plain, report};
+use crate::cli::context::{Context, Destination};
+use crate::cli::error::{CliError, error_line, ignore_output_errors, plain, report};
+use crate::cli::output::log_stream::copy_frames;
 use crate::compose::stack::Condition;
 use crate::model::compose_labels::POST_START;
 use crate::model::engine::service::{Service, ServiceSpec};
@@ -35,11 +40,17 @@ const START_FAILURES_MAX: usize = 3;
 /// How long the previous images must work. Their dependents may be down meanwhile.
 const ROLLBACK_PERIOD_SECS: u64 = 5;
 
+/// How many lines of a failed task are printed.
+const LOG_LINES: u32 = 10;
+
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// The first signal ends the update at its next wait, but not a rollback. The second one exits.
+/// The first signal ends the update at its next wait, but not a rollback. The second one exits. A
+/// hangup does not end it.
 #[expect(clippy::exit, reason = "the main thread may be waiting for a rollback")]
 pub(super) fn handle_signals() -> Result<(), CliError> {
+    ignore_output_errors();
+    SigSet::from(Signal::SIGHUP).thread_block().map_err(|error| CliError::Input(error.into()))?;
     on_interrupt(Box::new(|_, _| {
         if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
             std::process::exit(INTERRUPTED.into());
@@ -195,14 +206,22 @@ impl Watched {
         let is_server = service.job_status.is_none()
             && !is_periodic(service)
             && self.earlier.iter().any(|task| is_running(task) || task.status.state == "shutdown");
+        let is_earlier = |task: &Task| self.earlier.iter().any(|earlier| earlier.id == task.id);
         for task in tasks(service, snapshot) {
             let has_failed = match task.status.state.as_str() {
-                _ if self.earlier.iter().any(|earlier| earlier.id == task.id) => false,
+                _ if is_earlier(task) => false,
                 _ if task.status.unhealthy => return Some("its health check fails".to_owned()),
                 "complete" if is_server => return Some("it has exited with status 0".to_owned()),
                 "failed" | "rejected" => {
                     self.failed.insert(task.id.clone());
-                    exit_code(task).is_some() || self.failed.len() >= START_FAILURES_MAX
+                    // A paused update may start no further task.
+                    let is_paused =
+                        service.update_status.iter().any(|update| update.state == "paused");
+                    exit_code(task).is_some()
+                        || (is_paused
+                            && tasks(service, snapshot)
+                                .all(|other| is_earlier(other) || has_ended(other)))
+                        || self.failed.len() >= START_FAILURES_MAX
                 }
                 _ => false,
             };
@@ -256,4 +275,29 @@ pub(super) fn is_image_at_fault(
     };
     Ok(outage(client, change, &Snapshot::fetch(client, project)?).is_none()
         && all.iter().any(has_tried))
+}
+
+/// Prints the last lines that the service's new image has logged. `compose logs` omits them after a
+/// rollback.
+pub(super) fn print_log(ctx: &Context, change: &Change) -> Result<(), CliError> {
+    let filters = Filters::default().with("service", change.name());
+    let all: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
+    let containers = all.iter().filter_map(|task| Some((task, task.spec.container_spec.as_ref()?)));
+    let updated = containers.filter(|(_, container)| container.image == image_of(&change.new));
+    let last = updated.max_by_key(|(task, _)| (task.status.state == "failed", &task.created_at));
+    let Some((task, container)) = last else { return Ok(()) };
+    let path = format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", task.id);
+    let log =
+        ctx.client.follow(&path, NODE_TIMEOUT_SECS, Duration::from_secs(NODE_TIMEOUT_SECS))?;
+    let (mut log, ctx) = (BufReader::new(log), &mut ctx.redirected(Destination::Stderr));
+    let quote = |line: &[u8]| {
+        format!("  | {}\n", escape::single_line(String::from_utf8_lossy(line).trim_end()))
+    };
+    if container.tty {
+        return log
+            .split(b'\n')
+            .map_while(Result::ok)
+            .try_for_each(|line| ctx.print(&quote(&line)));
+    }
+    copy_frames(&mut log, ctx, true, |line| quote(line).into_bytes())
 }

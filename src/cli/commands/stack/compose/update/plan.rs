@@ -17,6 +17,8 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::image::reference::strip_digest;
+use crate::model::update_labels::FAILED_IMAGE;
 
 /// Each change follows those of its dependencies.
 pub(super) fn changes(
@@ -25,7 +27,13 @@ pub(super) fn changes(
     ctx: &mut Context,
 ) -> Result<Vec<Change>, CliError> {
     let volumes = ctx.client.get("/skep/volumes")?;
-    let mut planner = Planner { args, before, changes: Vec::new(), blocking_jobs: Vec::new() };
+    let mut planner = Planner {
+        args,
+        before,
+        changes: Vec::new(),
+        blocking_jobs: Vec::new(),
+        data: BTreeSet::new(),
+    };
     // A service needs more services than each of its dependencies does.
     let rank = |(index, service)| (needs(before, service).len(), index);
     for (_, index) in BTreeSet::from_iter(before.services.iter().enumerate().map(rank)) {
@@ -34,6 +42,10 @@ pub(super) fn changes(
         let needed = before.services.iter().filter(|other| needs.contains(&other.spec.name));
         let data = needed.flat_map(|other| data::written_by(&other.spec, &volumes)).collect();
         planner.add(service, Change::new(service, needs, data)?, ctx)?;
+    }
+    // A dry run also shows whether later updates would lack a standby.
+    if args.dry_run && args.restore_data {
+        data::standbys(&ctx.client, &planner.data, "")?;
     }
     Ok(planner.changes)
 }
@@ -44,6 +56,8 @@ struct Planner<'a> {
     changes: Vec<Change>,
     /// The jobs whose new image has failed. The new images of their dependents may need them.
     blocking_jobs: Vec<String>,
+    /// The data of all selected services that follow a tag.
+    data: BTreeSet<String>,
 }
 
 impl Planner<'_> {
@@ -115,6 +129,7 @@ impl Planner<'_> {
         change: &mut Change,
         ctx: &mut Context,
     ) -> Result<(), CliError> {
+        self.data.extend(change.data.iter().cloned());
         let mut new = service.spec.clone();
         // Services with the same image get the same digest, even if the tag moves meanwhile.
         let is_same = |other: &&Change| {
@@ -131,7 +146,8 @@ impl Planner<'_> {
         }
         let has_failed = !self.args.retry && has_failed_image(&new, &self.before.services);
         let job = self.blocking_jobs.iter().find(|job| change.needs.contains(*job));
-        if let Some(name) = job.or(has_failed.then_some(&new.name)) {
+        let sibling = self.failed_sibling(&new, ctx)?;
+        if let Some(name) = job.or(has_failed.then_some(&new.name)).or(sibling.as_ref()) {
             ctx.print_error(&format!(
                 "Skipping service {}: the new image of {name} has failed before; --retry tries it again",
                 new.name
@@ -142,6 +158,30 @@ impl Planner<'_> {
         check_volumes(&ctx.client, &service.spec, &new)?;
         change.new = new;
         Ok(())
+    }
+
+    /// A service that stays on its old image, and whose image is released together with that of
+    /// `spec`. A server and its worker must have the same version.
+    fn failed_sibling(
+        &self,
+        spec: &ServiceSpec,
+        ctx: &mut Context,
+    ) -> Result<Option<String>, CliError> {
+        let release = owner_and_tag(image_of(spec));
+        if release.is_none() || self.args.retry || !self.args.services.is_empty() {
+            return Ok(None);
+        }
+        for Service { spec: other, .. } in &self.before.services {
+            if other.labels.contains_key(FAILED_IMAGE) && owner_and_tag(image_of(other)) == release
+            {
+                let mut newest = other.clone();
+                images::look_up(&mut newest, ctx)?;
+                if has_failed_image(&newest, &self.before.services) {
+                    return Ok(Some(newest.name));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Whether a dependency with `restart: true` changes. Also sets the checksums that `up` expects.
@@ -169,6 +209,13 @@ impl Planner<'_> {
         }
         Ok(true)
     }
+}
+
+/// `ghcr.io/shop` and `2` for `ghcr.io/shop/worker:2`. An official image has no owner.
+fn owner_and_tag(image: &str) -> Option<(&str, &str)> {
+    let (owner, name) = strip_digest(image).rsplit_once('/')?;
+    let is_registry = !owner.contains('/') && owner.contains(['.', ':']);
+    (!is_registry && !owner.ends_with("library")).then_some((owner, name.split_once(':')?.1))
 }
 
 /// Refuses an image for which `up` would warn about the data, as when its `VOLUME` has moved.

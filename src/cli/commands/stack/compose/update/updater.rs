@@ -223,6 +223,7 @@ impl<'a> Updater<'a> {
         let Some(failed) = self.changes.iter().find(|change| change.name() == name) else {
             return Ok(());
         };
+        report(monitor::print_log(&self.ctx, failed));
         // With `failure_action: rollback`, the leader has restored a spec without the labels.
         edit(&self.ctx.client, name, &|spec| {
             failed.mark_unfinished(spec);
