@@ -92,6 +92,7 @@ fn only_the_images_of_running_services_change() {
   loaded: {<<: *box, depends_on: {web: {condition: service_started, restart: true}}}
   stopped: {image: ~/web}
   never: {image: ~/web, pull_policy: never}
+  labelled: {image: ~/web, labels: [com.centurylinklabs.watchtower.enable=false]}
   pinned: {image: '${PINNED}'}",
     );
     let release_all = |version| {
@@ -152,6 +153,7 @@ fn a_late_crash_is_rolled_back_and_its_digest_is_skipped() {
     assert_up_changes_nothing(&project, "up -d");
     project.ok("pull web");
     assert_up_changes_nothing(&project, "up -d");
+    assert_eq!(project.ok("run --rm web $ echo $V"), "1");
     assert_reports(&project, 0, UPDATE, "has failed before");
     assert_eq!(versions(), ["1", "2", "2"]);
     fs::write(project.path("fixed"), "").unwrap();
@@ -236,7 +238,7 @@ fn an_interrupted_update_marks_no_digest() {
         assert_eq!(version(&project, "web"), expected);
     }
     assert_up_changes_nothing(&project, "up -d");
-    choose(&project, &assert_reports(&project, 1, UPDATE, "is unfinished"), "--retry");
+    choose(&project, &assert_reports(&project, 1, FAILING_UPDATE, "is unfinished"), "--retry");
     assert_reports(&project, 0, UPDATE, "Nothing to update");
 }
 
@@ -370,4 +372,21 @@ fn the_images_of_one_release_move_together() {
     release(&project, "shop/web", 2, "");
     project.ok(UPDATE);
     assert_eq!(["web", "queue"].map(|name| version(&project, name)), ["2"; 2]);
+}
+
+#[test]
+fn a_repaired_update_is_the_target_of_the_next_rollback() {
+    let (cluster, _registry) = start(0);
+    let project =
+        project(&cluster, "\n  web: {image: ~/web, volumes: [/data], environment: [KEY]}");
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "test -n \"$KEY\" || exit 3");
+    assert_reports(&project, 1, FAILING_UPDATE, "is unfinished");
+    fs::write(project.path(".env"), "KEY=1").unwrap();
+    project.ok("up -d");
+    assert_reports(&project, 0, "update --monitor 0", "works since its last update");
+    release(&project, "web", 3, "exit 3");
+    choose(&project, &project.exits(1, FAILING_UPDATE).err, "--rollback");
+    assert_eq!(version(&project, "web"), "2");
 }

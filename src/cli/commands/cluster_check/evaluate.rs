@@ -117,7 +117,7 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
     }
 }
 
-const UPGRADE: &str = "Run 'skep upgrade FILE' on each of these nodes.";
+const UPGRADE: &str = "Run 'skep upgrade --cluster FOLDER' with the newest release.";
 
 fn versions(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
     let live = || nodes.iter().filter(|node| !is_unreachable(node));

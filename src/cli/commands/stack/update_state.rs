@@ -6,7 +6,7 @@ use super::services::image_of;
 use crate::cli::commands::service::image::copy_pin;
 use crate::cli::error::CliError;
 use crate::compose::stack::{LABEL_IMAGE, ResolveImage, Service as Wanted};
-use crate::model::compose_labels::is_compose;
+use crate::model::compose_labels::{SERVICE, is_compose, is_one_off};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::update_labels::{DISABLED, FAILED_IMAGE, PREFIX};
 
@@ -29,7 +29,13 @@ pub(super) fn keep(
     if !is_compose(&desired.spec.labels) {
         return Ok(pinned);
     }
-    if let Some(Service { spec: current, .. }) = cluster.service(&desired.spec.name)
+    // The job of `compose run` follows the service from which it is derived.
+    let is_origin = |Service { spec, .. }: &&Service| {
+        !is_one_off(&spec.labels)
+            && stack_of(&spec.labels) == stack_of(&desired.spec.labels)
+            && spec.labels.get(SERVICE) == desired.spec.labels.get(SERVICE)
+    };
+    if let Some(Service { spec: current, .. }) = cluster.services.iter().find(is_origin)
         && current.labels.get(LABEL_IMAGE) == desired.spec.labels.get(LABEL_IMAGE)
     {
         if image_of(current) != image_of(&pinned.spec)
@@ -45,7 +51,7 @@ pub(super) fn keep(
                 stack_of(&spec.labels).unwrap_or_default()
             ));
         }
-        if image_of(current) == image_of(&pinned.spec) {
+        if current.name == desired.spec.name && image_of(current) == image_of(&pinned.spec) {
             let state = current
                 .labels
                 .iter()

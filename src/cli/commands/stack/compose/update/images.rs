@@ -19,6 +19,8 @@ use crate::model::update_labels::DISABLED;
 /// A node that is silent for this long counts as unreachable.
 pub(super) const NODE_TIMEOUT_SECS: u64 = 10;
 
+const WATCHTOWER: &str = "com.centurylinklabs.watchtower.enable";
+
 /// Why the service does not follow a tag in a registry.
 pub(super) fn exemption(
     client: &Client,
@@ -32,8 +34,14 @@ pub(super) fn exemption(
             .or_else(|| nodes_of(&service.id, snapshot).into_iter().find_map(on_node));
         found.is_some_and(|found| found.repo_digests.is_empty())
     };
+    let mut container_labels =
+        service.spec.task_template.container_spec.iter().map(|it| &it.labels);
     if labels.contains_key(DISABLED) {
         Some("its pull_policy allows no pull")
+    } else if container_labels
+        .any(|labels| labels.get(WATCHTOWER).is_some_and(|value| value == "false"))
+    {
+        Some("its label excludes it from Watchtower's updates")
     } else if labels.get(LABEL_IMAGE).is_some_and(|name| name.contains('@'))
         || !has_tag(strip_digest(image))
     {

@@ -1,6 +1,7 @@
 //! `compose update`: moves the deployed services to the newest images of their tags.
 //!
 //! ```text
+//! repaired  finishes an earlier update that works by now
 //! plan      finds the outdated services and orders them
 //! images    looks up and pulls their images
 //! updater   applies the plan, and rolls it back
@@ -17,6 +18,7 @@ mod data;
 mod images;
 mod monitor;
 mod plan;
+mod repaired;
 mod updater;
 
 use std::io::ErrorKind;
@@ -43,6 +45,7 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
         .services
         .retain(|Service { spec, .. }| is_compose(&spec.labels) && !is_one_off(&spec.labels));
     before.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    repaired::finish(args, &mut before, &mut ctx.for_progress())?;
     check_request(args, &project.name, &before.services)?;
     if feature_level(&ctx.client)? < LEVEL {
         return Err(plain(
@@ -103,8 +106,8 @@ fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(
     }
     match choices(args, project, services) {
         None if args.rollback => Err(plain(format!(
-            "project {project} has no unfinished update: 'skep service rollback SERVICE' undoes a \
-             finished one"
+            "project {project} has no unfinished update: to undo a finished one, put the older \
+             tag or digest in the file, and run 'skep compose up -d'"
         ))),
         Some(choices) if args.retry && args.restore_data => Err(plain(format!(
             "--retry cannot restore data that the unfinished update may have migrated: roll back \
@@ -129,8 +132,8 @@ fn choices(args: &Update, project: &str, services: &[Service]) -> Option<String>
     let command = format!("skep compose -p {}", argument(project));
     let keys: String = args.services.iter().map(|key| format!(" {}", argument(key))).collect();
     let mut text = format!(
-        "The update of {} is unfinished. See '{command} logs', and choose one:\n\
-         Continue with the newest images, also if you have fixed the cause:\n  {command} update --retry{keys}\n\
+        "The update of {} is unfinished. See '{command} logs'. Fix the cause and run 'up', or choose:\n\
+         Try again with the newest images:\n  {command} update --retry{keys}\n\
          Return to the previous images, if they can read the current data:\n  {command} update --rollback",
         names.join(", ")
     );

@@ -14,7 +14,7 @@ use crate::cli::commands::stack::order::is_idle;
 use crate::cli::commands::stack::progress::Snapshot;
 use crate::cli::commands::stack::services::image_of;
 use crate::cli::commands::stack::{cluster, hooks, remove};
-use crate::cli::context::Context;
+use crate::cli::context::{Context, Destination};
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::{CliError, plain, report};
 use crate::model::engine::service::{Service, ServiceSpec};
@@ -213,7 +213,7 @@ impl<'a> Updater<'a> {
             })?;
         }
         for change in self.changes.iter().filter(|change| change.has_new_image()) {
-            update_own_tag(&self.ctx, image_of(&change.new));
+            update_own_tag(&self.ctx.redirected(Destination::Nowhere), image_of(&change.new));
         }
         Ok(())
     }

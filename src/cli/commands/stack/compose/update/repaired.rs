@@ -1,0 +1,76 @@
+//! Finishes an unfinished update whose services work by now, as after a repair and `up`. Otherwise a
+//! rollback of the next update would return to this one's images and data.
+
+use super::change::{edit, mark_finished};
+use super::is_unfinished;
+use crate::cli::args::compose::Update;
+use crate::cli::commands::stack::compose::project::dependencies;
+use crate::cli::commands::stack::progress::{Snapshot, has_ended};
+use crate::cli::commands::stack::services::image_of;
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::cli::output::age::{now_micros, parse_micros};
+use crate::compose::stack::Condition;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::task::Task;
+use crate::model::update_labels::{FAILED_IMAGE, PREVIOUS_IMAGE};
+
+/// Also changes `snapshot`, and in a dry run only that.
+pub(super) fn finish(
+    args: &Update,
+    snapshot: &mut Snapshot,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let mut unfinished = snapshot.services.iter().filter(|service| is_unfinished(service));
+    if args.rollback || !unfinished.all(|service| works(service, snapshot, args.monitor)) {
+        return Ok(());
+    }
+    for Service { spec, .. } in
+        snapshot.services.iter_mut().filter(|service| is_unfinished(service))
+    {
+        ctx.print_line(&format!("Service {} works since its last update", spec.name))?;
+        accept(spec);
+        if !args.dry_run {
+            edit(&ctx.client, &spec.name, &accept)?;
+        }
+    }
+    Ok(())
+}
+
+fn accept(spec: &mut ServiceSpec) {
+    mark_finished(spec);
+    if has_image_of(spec, FAILED_IMAGE) {
+        spec.labels.remove(FAILED_IMAGE);
+    }
+}
+
+fn has_image_of(spec: &ServiceSpec, label: &str) -> bool {
+    spec.labels.get(label).is_some_and(|image| image == image_of(spec))
+}
+
+/// Whether the service has run its new image for `secs`, or has completed it as a one-shot service.
+fn works(service: &Service, snapshot: &Snapshot, secs: u64) -> bool {
+    let spec = &service.spec;
+    let is_rolled_back =
+        spec.labels.contains_key(FAILED_IMAGE) && has_image_of(spec, PREVIOUS_IMAGE);
+    if spec.stopped || is_rolled_back || snapshot.has_outdated(service) {
+        return false;
+    }
+    let tasks = snapshot.tasks.iter().filter(|task| task.service_id == service.id);
+    let mut awaited = snapshot.services.iter().flat_map(|other| dependencies(&other.spec));
+    if service.job_status.is_some()
+        || awaited.any(|it| it.service == spec.name && it.condition == Condition::Completed)
+    {
+        let last = tasks.max_by_key(|task| parse_micros(&task.created_at));
+        return last.map_or(service.runs().is_some(), |task| task.status.state == "complete");
+    }
+    let is_stable = |Task { status, .. }: &Task| {
+        let age = parse_micros(&status.timestamp)
+            .and_then(|time| u64::try_from(now_micros() - time).ok());
+        status.state == "running"
+            && !status.unhealthy
+            && age >= Some(secs.saturating_mul(1_000_000))
+    };
+    let mut current = tasks.filter(|task| !has_ended(task)).peekable();
+    current.peek().is_some() && current.all(is_stable)
+}
