@@ -37,7 +37,7 @@ pub struct Upgrade {
     /// end the rollback window and enable the new release's features (on a manager, without FILE)
     #[argh(switch)]
     pub finalize: bool,
-    /// with --cluster: accept that services with on-disconnect=stop may restart
+    /// with --cluster: proceed although a manager is away, or a service may restart
     #[argh(switch)]
     pub force: bool,
     /// install the release that a manager has sent, with the unlock key from standard input

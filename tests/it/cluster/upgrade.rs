@@ -238,3 +238,13 @@ fn a_node_that_cannot_rejoin_rolls_itself_back() {
     assert_eq!((upgraded(&cluster), task()), (vec![false; 2], before));
     stop(worker);
 }
+
+#[test]
+fn no_manager_restarts_unasked_while_another_is_away() {
+    let cluster = swarm(&["manager", "manager"]);
+    cluster.set_link(2, "down");
+    cluster.wait_state(0, 2, "down");
+    let expected = ["10.9.0.3: skipped", "can cost the quorum", "--force"];
+    assert_fails(&cluster.nodes[0], &release(&cluster.nodes[0]), &expected);
+    assert_eq!(upgraded(&cluster), [false; 3]);
+}

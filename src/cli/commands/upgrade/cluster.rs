@@ -30,6 +30,7 @@ const BY_HAND: &str = "copy the folder to that node, and run 'sudo sh install.sh
 struct Target {
     name: String,
     version: String,
+    is_manager: bool,
     client: Client,
     file: ReleaseFile,
 }
@@ -43,6 +44,13 @@ struct Plan {
     /// One line for each node whose file is missing or damaged.
     bad_files: Vec<String>,
     short_leases: BTreeSet<String>,
+    lacks_manager: bool,
+}
+
+/// Why a node reports no state.
+enum Absence {
+    TooOld,
+    Away(String),
 }
 
 pub(super) fn run(folder: &str, args: &Upgrade, ctx: &mut Context) -> Result<(), CliError> {
@@ -89,55 +97,68 @@ fn plan(release: &Release, ctx: &mut Context) -> Result<Plan, CliError> {
     let mut plan = Plan::default();
     for (node, name) in nodes.iter().zip(labels(&names)) {
         let client = ctx.client.on_node(&node.id);
+        let is_manager = node.manager_status.is_some();
         let state = match fetch_state(&client, node.status.state == "down") {
             Ok(state) => state,
-            Err(reason) => {
-                plan.skipped.push(format!("{name}: skipped, because {reason}"));
+            Err(Absence::TooOld) => {
+                plan.skip(&name, "its release is too old for --cluster", BY_HAND);
+                continue;
+            }
+            Err(Absence::Away(reason)) => {
+                plan.skip(&name, &reason, "run this command again when it is back");
+                plan.lacks_manager |= is_manager;
                 continue;
             }
         };
-        plan.short_leases.extend(state.short_leases.iter().cloned());
         if state.is_busy {
             progress(ctx, &format!("{name}: waiting for an upgrade that is in progress"))?;
         }
         let state = if state.is_busy { wait_until_idle(&client) } else { Ok(state) };
         let state = state.map_err(|error| plain(format!("{name}: {error}")))?;
+        plan.short_leases.extend(state.short_leases.iter().cloned());
         if release.is_installed(&state) {
             progress(ctx, &format!("{name}: already runs {}", release.version))?;
         } else if state.refusal.is_empty() {
             let version = node.description.engine.engine_version.clone();
             match release.file_for(&state).and_then(|file| release.read(&file).map(|_| file)) {
-                Ok(file) => plan.targets.push(Target { name, version, client, file }),
+                Ok(file) => plan.targets.push(Target { name, version, is_manager, client, file }),
                 Err(error) => plan.bad_files.push(format!("{name}: {error}")),
             }
         } else {
-            plan.skipped.push(format!("{name}: skipped, because {}: {BY_HAND}", state.refusal));
+            plan.skip(&name, &state.refusal, BY_HAND);
         }
     }
     Ok(plan)
 }
 
-/// The state of a node, or why it is left out.
-fn fetch_state(client: &Client, is_down: bool) -> Result<NodeUpgrade, String> {
-    let remedy = "run this command again when it is back";
+fn fetch_state(client: &Client, is_down: bool) -> Result<NodeUpgrade, Absence> {
     if is_down {
-        return Err(format!("it is down: {remedy}"));
+        return Err(Absence::Away("it is down".to_owned()));
     }
     match client.get(PATH) {
         Ok(state) => Ok(state),
-        Err(error) if error.code() == ErrorCode::UnknownRoute => {
-            Err(format!("its release is too old for --cluster: {BY_HAND}"))
-        }
+        Err(error) if error.code() == ErrorCode::UnknownRoute => Err(Absence::TooOld),
         // An interrupted run may have restarted its daemon just now.
         Err(_) => wait_until(client, Duration::from_secs(10), |_| true)
-            .map_err(|reason| format!("it did not respond {reason}; {remedy}")),
+            .map_err(|reason| Absence::Away(format!("it did not respond {reason}"))),
     }
 }
 
 impl Plan {
+    fn skip(&mut self, name: &str, reason: &str, remedy: &str) {
+        self.skipped.push(format!("{name}: skipped, because {reason}: {remedy}"));
+    }
+
     fn check(&self, is_forced: bool) -> Result<(), CliError> {
         if !self.bad_files.is_empty() {
             return Err(plain(format!("{}\nNo node was changed.", self.bad_files.join("\n"))));
+        }
+        // This release may be the reason why that manager is away.
+        if !is_forced && self.lacks_manager && self.targets.iter().any(|it| it.is_manager) {
+            return Err(plain(
+                "A manager is away, so the restart of another one can cost the quorum.\nNo node \
+                 was changed. Bring that manager back, or add --force.",
+            ));
         }
         if is_forced || self.short_leases.is_empty() || self.targets.is_empty() {
             return Ok(());
