@@ -324,7 +324,7 @@ fn a_user_without_a_login_updates_a_worker_with_the_stored_one() {
 }
 
 #[test]
-fn a_rollback_by_the_leader_leaves_an_update_with_data_unfinished() {
+fn a_rollback_policy_does_not_downgrade_a_service_with_data() {
     let (cluster, _registry) = start(0);
     let project = project(
         &cluster,
@@ -334,6 +334,11 @@ fn a_rollback_by_the_leader_leaves_an_update_with_data_unfinished() {
     project.ok("up -d");
     release(&project, "db", 2, "exit 3");
     project.exits(1, FAILING_UPDATE);
+    let state = || project.node.api("/services/app_db")["UpdateStatus"]["State"].take();
+    assert_eq!(
+        project.node.wait("the leader's decision", || Some(state()).filter(|it| it != "updating")),
+        "paused"
+    );
     choose(&project, &assert_reports(&project, 1, UPDATE, "is unfinished"), "--rollback");
     assert_reports(&project, 0, UPDATE, "has failed before");
 }
@@ -377,12 +382,16 @@ fn the_images_of_one_release_move_together() {
 #[test]
 fn a_repaired_update_is_the_target_of_the_next_rollback() {
     let (cluster, _registry) = start(0);
-    let project =
-        project(&cluster, "\n  web: {image: ~/web, volumes: [/data], environment: [KEY]}");
+    let project = project(
+        &cluster,
+        "\n  web: {image: ~/web, volumes: [/data], environment: [KEY], restart: always}",
+    );
     release(&project, "web", 1, "");
     project.ok("up -d");
-    release(&project, "web", 2, "test -n \"$KEY\" || exit 3");
+    release(&project, "web", 2, "test -n \"$KEY\" || { sleep 4; exit 3; }");
     assert_reports(&project, 1, FAILING_UPDATE, "is unfinished");
+    project.node.wait_running("app_web", 1);
+    assert_reports(&project, 1, "update --monitor 0", "is unfinished");
     fs::write(project.path(".env"), "KEY=1").unwrap();
     project.ok("up -d");
     assert_reports(&project, 0, "update --monitor 0", "works since its last update");

@@ -43,10 +43,12 @@ pub(crate) fn rate(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Heal
     }
 }
 
-/// Rates a service that `compose update` has abandoned or just rolled back.
+/// Rates a service that `compose update` has left stopped, or just rolled back.
 fn rate_compose_update(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Option<Health> {
     let labels = &service.spec.labels;
-    if labels.contains_key(PREVIOUS_IMAGE) && !is_within(UPDATE_DURATION, &service.updated_at, now)
+    if service.spec.stopped
+        && labels.contains_key(PREVIOUS_IMAGE)
+        && !is_within(UPDATE_DURATION, &service.updated_at, now)
     {
         let reason =
             format!("'skep compose -p {} update' lists the choices", labels.get(LABEL_NAMESPACE)?);

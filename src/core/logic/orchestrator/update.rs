@@ -20,6 +20,7 @@ use crate::model::service::{
     UpdateStatus,
 };
 use crate::model::task::{Task, TaskState};
+use crate::model::update_labels::PREVIOUS_IMAGE;
 
 /// Added to the delay when that is at least as long as the monitor period.
 const MONITOR_MARGIN: Span = Span::from_secs(1);
@@ -457,7 +458,9 @@ fn handle_failure(
 ) -> Progress {
     let cause = format!("due to failure or early termination of task {task}");
     let mut rollback_error = String::new();
-    if !is_rollback && config.on_failure == FailureAction::Rollback {
+    // `compose update` decides itself, because the new image may have migrated the data.
+    let is_supervised = tx.service().spec.labels.contains_key(PREVIOUS_IMAGE);
+    if !is_rollback && !is_supervised && config.on_failure == FailureAction::Rollback {
         match restore_previous_spec(tx, restarted_from) {
             Ok(()) => {
                 let message = format!("update rolled back {cause}");

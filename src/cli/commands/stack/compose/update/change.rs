@@ -83,10 +83,6 @@ impl Change {
         if let Some(checksum) = target.labels.get(LABEL_DEPENDENCIES) {
             spec.labels.insert(LABEL_DEPENDENCIES.to_owned(), checksum.clone());
         }
-        self.mark_unfinished(spec);
-    }
-
-    pub(super) fn mark_unfinished(&self, spec: &mut ServiceSpec) {
         let platforms = self.old.task_template.placement.clone().unwrap_or_default().platforms;
         let platforms = serde_json::to_string(&platforms).unwrap_or_default();
         spec.labels.insert(PREVIOUS_PLATFORMS.to_owned(), platforms);

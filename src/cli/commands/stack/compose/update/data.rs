@@ -45,7 +45,7 @@ pub(super) fn written_by(spec: &ServiceSpec, all: &ClusterVolumeList) -> Vec<Str
 }
 
 /// Chooses a current standby for each of `data` that no standby excludes. It prefers those in
-/// `points`, a value of the label `RESTORE_POINTS`.
+/// `points`, a value of the label `RESTORE_POINTS`, even if they have fallen behind since.
 pub(super) fn standbys(
     client: &Client,
     data: &BTreeSet<String>,
@@ -55,8 +55,9 @@ pub(super) fn standbys(
     let mut missing = Vec::new();
     for name in data {
         let covering = all.iter().filter(|standby| standby.covers(name));
-        let usable =
-            covering.clone().filter(|standby| standby.state == "current" && standby.can_copy);
+        let usable = covering.clone().filter(|standby| {
+            standby.can_copy && (standby.state == "current" || time_in(points, standby).is_some())
+        });
         let mut excluded = all.iter().flat_map(|standby| &standby.excluded);
         let remedy = match usable.max_by_key(|standby| time_in(points, standby).is_some()) {
             _ if chosen.iter().any(|standby| standby.covers(name)) => continue,

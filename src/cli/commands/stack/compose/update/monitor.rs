@@ -203,9 +203,11 @@ impl Watched {
         if image_of(&service.spec) != image_of(&self.spec) {
             return Some("it was rolled back, or another client has changed its image".to_owned());
         }
+        let newest = self.earlier.iter().max_by_key(|task| &task.created_at);
         let is_server = service.job_status.is_none()
             && !is_periodic(service)
-            && self.earlier.iter().any(|task| is_running(task) || task.status.state == "shutdown");
+            && (self.earlier.iter().any(is_running)
+                || newest.is_some_and(|task| task.status.state == "shutdown"));
         let is_earlier = |task: &Task| self.earlier.iter().any(|earlier| earlier.id == task.id);
         for task in tasks(service, snapshot) {
             let has_failed = match task.status.state.as_str() {

@@ -11,9 +11,13 @@ use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::cli::output::age::{now_micros, parse_micros};
 use crate::compose::stack::Condition;
+use crate::model::compose_labels::POST_START;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::task::Task;
 use crate::model::update_labels::{FAILED_IMAGE, PREVIOUS_IMAGE};
+
+/// A service does not work while its current definition has exited within this time.
+const CRASH_WINDOW_SECS: u64 = 3600;
 
 /// Also changes `snapshot`, and in a dry run only that.
 pub(super) fn finish(
@@ -53,7 +57,9 @@ fn works(service: &Service, snapshot: &Snapshot, secs: u64) -> bool {
     let spec = &service.spec;
     let is_rolled_back =
         spec.labels.contains_key(FAILED_IMAGE) && has_image_of(spec, PREVIOUS_IMAGE);
-    if spec.stopped || is_rolled_back || snapshot.has_outdated(service) {
+    // No task shows the result of a hook.
+    let has_hook = spec.labels.contains_key(POST_START);
+    if spec.stopped || has_hook || is_rolled_back || snapshot.has_outdated(service) {
         return false;
     }
     let tasks = snapshot.tasks.iter().filter(|task| task.service_id == service.id);
@@ -64,13 +70,16 @@ fn works(service: &Service, snapshot: &Snapshot, secs: u64) -> bool {
         let last = tasks.max_by_key(|task| parse_micros(&task.created_at));
         return last.map_or(service.runs().is_some(), |task| task.status.state == "complete");
     }
-    let is_stable = |Task { status, .. }: &Task| {
-        let age = parse_micros(&status.timestamp)
-            .and_then(|time| u64::try_from(now_micros() - time).ok());
-        status.state == "running"
-            && !status.unhealthy
-            && age >= Some(secs.saturating_mul(1_000_000))
+    let age = |task: &Task| {
+        let micros = now_micros() - parse_micros(&task.status.timestamp).unwrap_or(0);
+        u64::try_from(micros).unwrap_or(0) / 1_000_000
     };
+    let has_exited = |task: &Task| has_ended(task) && task.status.state != "shutdown";
+    if tasks.clone().any(|task| has_exited(task) && age(task) < CRASH_WINDOW_SECS) {
+        return false;
+    }
+    let is_stable =
+        |task: &Task| task.status.state == "running" && !task.status.unhealthy && age(task) >= secs;
     let mut current = tasks.filter(|task| !has_ended(task)).peekable();
     current.peek().is_some() && current.all(is_stable)
 }

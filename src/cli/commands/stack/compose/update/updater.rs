@@ -71,8 +71,9 @@ impl<'a> Updater<'a> {
     }
 
     pub(super) fn run_rollback(&mut self) -> Result<(), CliError> {
-        let result =
-            images::pull_previous(&self.changes, &mut self.ctx).and_then(|()| self.roll_back());
+        let result = images::pull_previous(&self.changes, &mut self.ctx)
+            .and_then(|()| monitor::handle_signals())
+            .and_then(|()| self.roll_back());
         result.or_else(|error| {
             report(Err(error));
             self.fail()
@@ -224,11 +225,6 @@ impl<'a> Updater<'a> {
             return Ok(());
         };
         report(monitor::print_log(&self.ctx, failed));
-        // With `failure_action: rollback`, the leader has restored a spec without the labels.
-        edit(&self.ctx.client, name, &|spec| {
-            failed.mark_unfinished(spec);
-            self.record_points(failed, spec);
-        })?;
         if !monitor::is_image_at_fault(&self.ctx.client, self.project, failed)? {
             return self.ctx.print_error(
                 "The cause may be a node or the network, so the image does not count as failed.",
