@@ -1,6 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # The files in lib/ set the shared variables.
 # Tests unattended.md with cron. A server on the router stands in for both kinds of service.
 
+# shellcheck disable=SC2034 # substitute reads it.
 receiver=http://$router:8080
 
 count_reports() { grep -cE -e "$1" "$work/reports" || :; }
