@@ -40,7 +40,7 @@ enum Lookup {
 
 /// What became of a service's image after a failed lookup.
 enum Outcome {
-    /// The template names the chosen image, and the warning tells the user which one that is.
+    /// The template names the chosen image, and the warning reports that choice.
     Chosen { warning: String },
     /// The template keeps the tag, so each node uses its own copy.
     Unpinned,
