@@ -99,6 +99,10 @@ const EXCEPTION_PLANS: &[&str] = &[
     "swarm_quorum_loss SEED=13000257",
     // A standby fails over from a read-only disk.
     "swarm_standbys SEED=17",
+    // A move's target restarts before it reports the copy that replaced the files at a bind's path.
+    "swarm_standbys SEED=6902775 FAULTS=1,2,3,5",
+    // A move's target loses its disk before the source's copy is set aside.
+    "swarm_standbys SEED=6901989",
     // The unclaimed image volume of a service with no replicas is to move to an unsuitable node.
     "swarm_accidents SEED=1088",
     // A removed member waits for its reads to time out.

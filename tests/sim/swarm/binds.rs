@@ -48,6 +48,7 @@ impl World {
             disk.copies.iter().filter(|(name, _)| is_bind(name)).all(|(path, copy)| {
                 copy.stamp.generation == 0
                     || self.volume_data.released.contains(path)
+                    || self.moves.kept_sources.contains(&(node, path.clone()))
                     || self.reference.store.volume(path).is_claimed_on(node)
             })
         })

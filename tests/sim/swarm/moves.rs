@@ -27,6 +27,9 @@ pub(super) struct Moves {
     switched: BTreeSet<u64>,
     /// The moves that were unfinished in a store that went back. `data_history` checks their data.
     resumed: BTreeSet<u64>,
+    /// The sources' copies of moves that lost their target before the end. They stay in place,
+    /// because they may be the newest data left.
+    pub(super) kept_sources: BTreeSet<(NodeId, String)>,
 }
 
 impl World {
@@ -145,6 +148,10 @@ impl World {
             return;
         }
         for current in self.reference.store.volume_moves() {
+            if current.phase == Phase::Completed && current.error.contains("was removed") {
+                let copies = current.volumes.iter().map(|name| (current.from, name.clone()));
+                self.moves.kept_sources.extend(copies);
+            }
             if is_published(&current) && self.moves.switched.insert(current.id) {
                 // A stale store may repeat the end of a move whose source has been used again since.
                 let is_complete = self.moves.verified.contains(&current.id)

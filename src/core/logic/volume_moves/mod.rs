@@ -96,7 +96,7 @@ pub fn next_step(view: &View, current: &VolumeMove) -> Step {
                 Step::WaitUpTo(reason, grace(task) + STOP_MARGIN)
             })
         }
-        Phase::Published if target.0.is_some_and(|(node, _)| lacks_volumes(node, current)) => {
+        Phase::Published if target.0.is_some_and(|it| !reports_copies(view, &it.0, current)) => {
             Step::Retry(format!("{} does not report the volume", current.to_name))
         }
         _ => Step::Work,
@@ -170,6 +170,17 @@ pub(crate) fn blocks_final_copy(current: &VolumeMove, task: &Task) -> bool {
 #[must_use]
 pub(crate) fn mounted_volume(current: &VolumeMove, task: &Task) -> Option<String> {
     mounted_names(task).find(|name| current.covers(name))
+}
+
+/// Whether the target's report has the published copies. An earlier report may list the files or
+/// the empty volume that they have replaced.
+fn reports_copies(view: &View, target: &Node, current: &VolumeMove) -> bool {
+    let is_other_copy = |name: &String| {
+        let claimed = view.volumes.get(name).and_then(|record| record.copies.get(&target.id));
+        let both = claimed.zip(target.volume(name));
+        both.is_some_and(|(claimed, found)| claimed.check(Some(found.stamp), &[]).is_err())
+    };
+    !lacks_volumes(target, current) && !current.volumes.iter().any(is_other_copy)
 }
 
 /// Whether the node's report is complete and omits one of the move's volumes.
