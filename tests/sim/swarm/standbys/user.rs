@@ -29,6 +29,8 @@ impl World {
             // A removal after a failed publication gives up the data.
             3 if !self.standbys.read_only.contains_key(&record.node) => Some(remove(&record)),
             4 | 5 => begin(Goal::Switchover),
+            // A forced promotion would split the group, which the model of its content cannot follow.
+            6 | 15..=30 if record.copied.data != GROUPS[group] => Some(Command::Read),
             6 if record.id.is_multiple_of(2) => {
                 Some(Command::Standby(StandbyCommand::PromoteDamaged { id: record.id }))
             }

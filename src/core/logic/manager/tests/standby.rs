@@ -15,6 +15,7 @@ use crate::model::standby::{
 };
 use crate::model::task::TaskState;
 use crate::model::volume::ClaimCommand;
+use crate::model::volume_copy::Stamp;
 
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data`, which has a current standby on pi2.
@@ -263,4 +264,28 @@ fn a_disk_that_fails_between_two_rounds_fails_over_before_the_next() {
     swarm.coordinate(coordinator, 2, None);
     swarm.coordinate(coordinator, 25, Some(&Action::OnHolder(NodeAction::CheckDisk)));
     assert_eq!(swarm.standby().phase, Phase::Stopping(Goal::Failover));
+}
+
+#[test]
+fn a_service_waits_for_data_that_joined_its_group_after_the_promoted_round() {
+    for is_holder_dead in [false, true] {
+        let mut swarm = Swarm::with_standby(None);
+        swarm.describe(1, vec![copy("data", 11, 1), copy("new", 12, 0)], &[]);
+        swarm.create("app", &["data", "new"], |_| {});
+        swarm.begin(Goal::Promotion).unwrap();
+        swarm.run_workers();
+        swarm.end_phase().unwrap();
+        let published = Stamp::of_move(swarm.standby().step, "data");
+        swarm.describe(2, vec![copy("data", published.id, 2)], &[]);
+        swarm.end_phase().unwrap();
+        swarm.assert_waits("app", "volume \"data\" is on pi2, but volume \"new\" is on pi1");
+        if is_holder_dead {
+            swarm.set_state(1, NodeState::Down);
+            swarm.execute(Command::ReleaseVolume("new".into())).unwrap();
+            swarm.assert_runs_on(&["app", "db"], "pi2");
+        } else {
+            swarm.start("new", 2).unwrap();
+            assert_eq!(swarm.current().volumes, ["new"]);
+        }
+    }
 }
