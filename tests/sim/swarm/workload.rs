@@ -405,7 +405,10 @@ impl World {
             }));
         }
         if !self.removing && self.scenario.accidents {
-            return VOLUMES.iter().find_map(|name| self.remedy_command(name));
+            // One volume's deploy may be refused until another volume has had its remedy.
+            let mut names = VOLUMES;
+            names.rotate_left(self.rng.below(VOLUMES.len() as u64) as usize);
+            return names.iter().find_map(|name| self.remedy_command(name));
         }
         if !self.removing {
             return self
