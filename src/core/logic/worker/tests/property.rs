@@ -144,13 +144,15 @@ impl World {
                 }
             }
         }
+        self.invariant_no_local_restart_in_session();
         self.invariant_one_running_task_per_chain();
         self.invariant_expired_lease_kills_task();
     }
 
     fn start_action(&mut self, task: TaskId, action: Action) {
         if let Action::Prepare(prepare) = &action {
-            self.invariant_no_local_restart_in_session(prepare);
+            let is_stored = self.tasks.contains_key(&task);
+            assert_eq!(is_stored, prepare.chain_index.is_none(), "{prepare:#?}");
             self.invariant_address_is_unique_on_host(prepare);
             let Prepare { task: assigned, networks, chain_index, fence, .. } =
                 prepare.as_ref().clone();
@@ -202,15 +204,12 @@ impl World {
         dir.current_action = Some(action);
     }
 
-    fn invariant_no_local_restart_in_session(&mut self, prepare: &Prepare) {
-        let stored = self.tasks.contains_key(&prepare.task.id);
-        assert_eq!(stored, prepare.chain_index.is_none(), "{prepare:#?}");
-        if !stored && self.local_successors.insert(prepare.task.id) {
-            assert!(
-                !self.session_open && self.now >= self.lost_at + LOCAL_RESTART_DELAY,
-                "{prepare:#?}"
-            );
-            assert!(!is_leased(&prepare.task), "{prepare:#?}");
+    /// Checks the creation of a successor. Its preparation may wait until a session is open.
+    fn invariant_no_local_restart_in_session(&mut self) {
+        let is_autonomous = !self.session_open && self.now >= self.lost_at + LOCAL_RESTART_DELAY;
+        for state in self.worker.tasks.values().filter(|it| it.chain_index.is_some()) {
+            let is_new = self.local_successors.insert(state.task.id);
+            assert!(!is_new || (is_autonomous && !is_leased(&state.task)), "{:#?}", state.task);
         }
     }
 
