@@ -98,13 +98,15 @@ const EXCEPTION_PLANS: &[&str] = &[
     // A disconnected worker restarts a task whose assignment a forced new cluster discards.
     "swarm_quorum_loss SEED=13000257",
     // A standby fails over from a read-only disk.
-    "swarm_standbys SEED=17",
+    "swarm_standbys SEED=27",
     // A move's target restarts before it reports the copy that replaced the files at a bind's path.
     "swarm_standbys SEED=6902775 FAULTS=1,2,3,5",
     // A move's target loses its disk before the source's copy is set aside.
     "swarm_standbys SEED=6901989",
     // The unclaimed image volume of a service with no replicas is to move to an unsuitable node.
     "swarm_accidents SEED=1088",
+    // A node fails before it reports an image volume that replaces a removed one.
+    "swarm_accidents SEED=6902347 FAULTS=0,1,2,3,4,7,8,9,10,11,12,13,14,16,17",
     // A removed member waits for its reads to time out.
     "raft_churn SEED=660207",
 ];

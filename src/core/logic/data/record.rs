@@ -177,14 +177,19 @@ impl VolumeRecord {
         self.0.is_written = is_written;
     }
 
+    /// Records the image's path that the volume keeps, unless one is known.
+    pub fn observe_image_path(&mut self, path: &str) {
+        if self.image_path.is_empty() {
+            path.clone_into(&mut self.0.image_path);
+        }
+    }
+
     /// Follows what a claimed node reports: a first copy, a raised generation, or a removal.
     pub fn follow_report(&mut self, node: &Node, copy: Option<&NodeVolume>) {
         let (found, removed) = (copy.map(|it| it.stamp), &node.description.removed_copies);
         self.0.copies.retain(|id, it| *id != node.id || !it.was_removed(found, removed));
         let Some(NodeVolume { stamp, image_path, .. }) = copy else { return };
-        if self.image_path.is_empty() {
-            self.0.image_path.clone_from(image_path);
-        }
+        self.observe_image_path(image_path);
         match self.copies.get(&node.id).copied().filter(|it| it.stamp.id != 0) {
             None => self.issue_generation(node.id, *stamp),
             Some(claimed) if claimed.check(found, removed).is_ok() => {

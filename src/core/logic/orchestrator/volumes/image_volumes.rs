@@ -7,8 +7,9 @@ use crate::base::id::TaskId;
 use crate::logic::data::image_volumes::{add_mount, keeps_image_volumes};
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::model::local_data::{LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE};
-use crate::model::service::Mount;
+use crate::model::service::{Mount, MountKind};
 use crate::model::task::Task;
+use crate::model::volume_copy::LEVEL;
 
 /// Whether a task of the service mounts more volumes than its spec names.
 pub(in crate::logic::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) -> bool {
@@ -18,6 +19,20 @@ pub(in crate::logic::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) ->
     };
     service.spec.labels.contains_key(LABEL_NAMESPACE)
         && tx.tasks_of(service.id).into_iter().filter_map(|id| tx.task(id)).any(has_more)
+}
+
+/// Records the path of an image volume that the task has claimed. Its successor then mounts the
+/// volume even if the node fails before it reports a copy.
+pub(super) fn record_path(tx: &mut Transaction<'_>, volume: &str, task: &Task) {
+    let is_volume = |it: &&Mount| {
+        it.keeps_image_path()
+            && matches!(&it.kind, MountKind::Volume { name, .. } if name == volume)
+    };
+    if let Some(mount) = task.spec.container.mounts.iter().find(is_volume)
+        && tx.data.has_level(LEVEL, &[])
+    {
+        tx.data.edit(volume).observe_image_path(&mount.target);
+    }
 }
 
 /// Tells the node of the replica that remains after a scale-down to adopt its image volumes.

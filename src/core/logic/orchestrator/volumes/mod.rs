@@ -107,6 +107,7 @@ fn put_claim(tx: &mut Transaction<'_>, name: &str, task: &Task) {
     let Some(node) = task.node.filter(|node| !tx.data.is_remote(*node, name)) else { return };
     let provisional = (!has_started(task)).then_some(task.id);
     add_claim(tx, name, task.service_name.as_str(), node, provisional);
+    image_volumes::record_path(tx, name, task);
 }
 
 /// Replaces a service's claim. The first claim chooses among the copies that exist now.
