@@ -302,6 +302,7 @@ impl Manager {
         let version = service.meta.version;
         let current = Precondition::Version(ObjectId::Service(id), version);
         let mut changes = vec![Change::Remove(ObjectId::Service(id))];
+        changes.extend(self.record_removal(id));
         changes.extend(credentials::remove_unused(
             &self.leader.planned,
             request.now.wall,

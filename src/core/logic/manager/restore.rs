@@ -98,6 +98,13 @@ impl Manager {
         record
     }
 
+    /// Remembers a removed service, if a node that may be ahead of the store has yet to return.
+    pub(super) fn record_removal(&self, service: ServiceId) -> Option<Change> {
+        let (planned, joined) = (&self.leader.planned, &self.leader.joined);
+        planned.nodes().find(|node| !joined.contains(&node.id))?;
+        FenceRecord::with_removal(planned, service, self.log_level()).map(Change::Put)
+    }
+
     /// Returns false if the record has to be written later.
     fn write_fence_record(&mut self, now: Now, record: &FenceRecord) -> bool {
         let planned = &self.leader.planned;

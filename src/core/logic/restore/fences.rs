@@ -15,9 +15,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ResourceId};
+use crate::base::id::{NodeId, ResourceId, ServiceId};
 use crate::logic::store::Store;
 use crate::model::cluster::Fence;
+use crate::model::encoding::schema::Since;
 use crate::model::encoding::wire::{self, Kind};
 use crate::model::object::Object;
 use crate::model::resource::Resource;
@@ -30,6 +31,12 @@ const RECORD_BYTES_MAX: usize = 512 << 10;
 
 const VERSION: u16 = 1;
 
+/// The feature level from which the record lists removed services.
+const REMOVALS_LEVEL: u32 = 11;
+
+/// How many removed services the record lists. Each removal writes the whole record.
+const REMOVALS_MAX: usize = 100;
+
 /// What the store knows about the fences of its nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceRecord {
@@ -37,9 +44,24 @@ pub(crate) struct FenceRecord {
     pub term_offset: u64,
     /// The highest fence that the store accounts for, for nodes without a session since then.
     pub absent: BTreeMap<NodeId, Fence>,
+    /// The services that the user removed while a node was absent, oldest first. A merge would
+    /// otherwise rebuild them from that node's tasks.
+    #[serde(with = "Since::<11>")]
+    pub removed_services: Vec<ServiceId>,
 }
 
 impl FenceRecord {
+    /// The stored record with one more removed service, if a log at `level` can hold it.
+    #[must_use]
+    pub(crate) fn with_removal(store: &Store, service: ServiceId, level: u32) -> Option<Object> {
+        let mut record = Self::read(store);
+        if record.removed_services.len() >= REMOVALS_MAX {
+            record.removed_services.remove(0);
+        }
+        record.removed_services.push(service);
+        record.to_object(store, ResourceId(service.0)).filter(|_| level >= REMOVALS_LEVEL)
+    }
+
     #[must_use]
     pub(crate) fn read(store: &Store) -> Self {
         let decode = |resource: &Resource| {
@@ -73,7 +95,7 @@ mod tests {
     #[test]
     fn record_format_is_stable() {
         let absent = [(NodeId::new(2), Fence { epoch: 1, term: 3, index: 300 })].into();
-        let record = FenceRecord { term_offset: 4, absent };
+        let record = FenceRecord { term_offset: 4, absent, ..<_>::default() };
         let Some(Object::Resource(resource)) =
             record.to_object(&Store::default(), ResourceId::new(1))
         else {
@@ -82,5 +104,17 @@ mod tests {
         let text: String = resource.payload.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../../tests/data/wire/fence-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
+    }
+
+    #[test]
+    fn the_record_keeps_the_latest_removals_from_level_11() {
+        let mut store = Store::default();
+        assert_eq!(FenceRecord::with_removal(&store, ServiceId::new(1), 10), None);
+        for id in 1..=101 {
+            let object = FenceRecord::with_removal(&store, ServiceId::new(id), 11).unwrap();
+            super::super::apply(&mut store, vec![object], <_>::default());
+        }
+        let latest: Vec<_> = (2..=101).map(ServiceId::new).collect();
+        assert_eq!(FenceRecord::read(&store).removed_services, latest);
     }
 }

@@ -20,6 +20,8 @@
 //! - A restore marks an unfinished move as failed, and removes no copy. A forced cluster can
 //!   instead resume a move that the user had undone. If the source then starts from a disk image
 //!   made during that move, the move removes its copy, even if the user had removed the target's.
+//! - If the managers are lost between the end of a move's copy and its first use, that copy has no
+//!   generation and holds no service. A release may then start the backup's definition on it.
 //! - On an old disk image that is not detected yet, a deploy may create an empty volume although an
 //!   absent node has the data.
 //! - Workers follow the restore with the latest time.

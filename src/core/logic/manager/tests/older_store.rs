@@ -95,6 +95,25 @@ fn an_updated_service_is_held_however_late_its_node_returns() {
 }
 
 #[test]
+fn a_node_that_returns_does_not_bring_back_a_removed_service() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.0.manager.config.feature_level = FEATURE_LEVEL;
+    swarm.execute(Command::FinalizeUpgrade(FEATURE_LEVEL)).unwrap();
+    let image = swarm.0.image();
+    swarm.0.update_service("db", |it| it.task.container.env.push("V=2".to_owned()));
+    swarm.assert_runs_on(&["db"], "pi1");
+    let (node, id) = (swarm.0.snapshot_of(1), swarm.0.task("db.1").service);
+    swarm.0.boot(image);
+    swarm.execute(Command::RemoveService { id }).unwrap();
+    assert!(swarm.0.manager.needs_merge(node.id, node.fence));
+    reconnect(&mut swarm, &node);
+    let store = swarm.0.manager.store();
+    assert_eq!(store.services().count(), 0);
+    assert!(store.tasks_of_node(node.id).all(|it| !it.is_active()));
+    assert!(store.volume("data").is_claimed_on(node.id));
+}
+
+#[test]
 fn a_service_that_was_started_since_keeps_running_and_a_stop_keeps_its_hold() {
     let mut swarm = Swarm::with_identified_database();
     swarm.0.manager.config.feature_level = FEATURE_LEVEL;

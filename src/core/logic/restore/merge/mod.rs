@@ -19,8 +19,8 @@
 //! | A standby took over               | The claims follow, and their services are held           |
 //! | A node joined                     | It is added as a worker                                  |
 //!
-//! A service that the user has stopped since the store went back stays stopped. If the user has
-//! promoted a standby since, the old holder's tasks on that data stop, and no service is held.
+//! A service that the user has stopped or removed since the store went back stays so. If the user
+//! has promoted a standby since, the old holder's tasks on that data stop, and no service is held.
 //!
 //! A task that conflicts with an object of the backup is not stored, so its node stops it. The
 //! record lists it for the user, and its service is held if it has local data.
@@ -93,7 +93,7 @@ pub(crate) fn merge(
         merge.add_peers(state, &removed);
         merge.update_known_tasks(node.id, &state.tasks);
         for task in state.tasks.iter().filter(|it| it.is_active() && it.node == Some(node.id)) {
-            if merge.is_taken_over(node.id, task) {
+            if merge.is_taken_over(node.id, task) || merge.was_removed(task) {
                 continue;
             }
             let result = match merge.store.task(task.id).filter(|it| it.is_assigned()) {
@@ -278,7 +278,7 @@ impl Merge {
         let mut listed = BTreeSet::new();
         for task in reported.iter().filter(|it| it.job_iteration > 0 && !it.is_active()) {
             let is_lost = task.desired != TaskState::Remove && self.service_of(task).is_none();
-            if is_lost && listed.insert(task.service) {
+            if is_lost && !self.was_removed(task) && listed.insert(task.service) {
                 self.record_stopped(node, task, "the backup lacks its job: deploy it again");
             }
         }
@@ -297,6 +297,12 @@ impl Merge {
     fn service_of(&self, task: &Task) -> Option<Arc<Service>> {
         let known = self.store.service(task.service);
         known.or_else(|| self.store.service_named(&task.service_name)).cloned()
+    }
+
+    /// Whether the user has removed the task's service, and has not created it again.
+    fn was_removed(&self, task: &Task) -> bool {
+        self.service_of(task).is_none()
+            && FenceRecord::read(&self.store).removed_services.contains(&task.service)
     }
 
     fn end_task(&mut self, old: &Task) {

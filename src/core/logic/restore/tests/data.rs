@@ -68,7 +68,7 @@ fn the_status_lists_a_service_whose_data_was_on_a_removed_node() {
 fn detect_older_store(store: &mut Store, index: u64) {
     let record = RestoreRecord { index: store.index() + 1, settled: true, ..read(store).unwrap() };
     let absent = [(NodeId::new(3), Fence { index, ..<_>::default() })].into();
-    let fences = FenceRecord { absent, term_offset: 0 }.to_object(store, ResourceId::new(50));
+    let fences = FenceRecord { absent, ..<_>::default() }.to_object(store, ResourceId::new(50));
     let record = to_object(store, &record, ResourceId::new(51));
     apply(store, vec![fences.unwrap(), record.unwrap()], NOW);
 }
