@@ -7,6 +7,7 @@ use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::{NodeId, TaskId};
 use skep::base::time::Span;
 use skep::logic::manager::io::Command;
+use skep::logic::restore::hold_reason;
 use skep::logic::store::Store;
 use skep::model::service::{Mode, OnDisconnect, PublishMode, Service};
 use skep::model::task::{Task, TaskState};
@@ -53,7 +54,7 @@ impl ReferenceState {
         let placed = before.task(task.id).is_some_and(|it| it.node.is_some());
         let Some(service) = self.store.service(task.service).filter(|_| !placed) else { return };
         // A recovered store also adopts tasks of unknown specs from returning nodes.
-        if task.spec_version != service.spec_version {
+        if task.spec_version != service.spec_version || hold_reason(service).is_some() {
             return;
         }
         let is_replaced = |other: &&Arc<Task>| {
