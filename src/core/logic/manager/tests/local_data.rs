@@ -7,7 +7,7 @@ use crate::logic::fixture;
 use crate::logic::manager::io::{Command, Input, Report};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
-use crate::model::node::{Availability, NodeState};
+use crate::model::node::{Availability, NodeSpec, NodeState};
 use crate::model::service::sharing::Share;
 use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
 use crate::model::task::{TaskState, TaskStatus};
@@ -533,6 +533,31 @@ fn a_tmpfs_task_keeps_running_if_the_node_of_its_group_is_paused() {
     swarm.create("db", &["data"], with_tmpfs);
     swarm.0.update_service("web", in_stack);
     swarm.assert_runs_on(&["web"], "pi1");
+}
+
+#[test]
+fn a_task_follows_its_group_when_that_node_accepts_tasks_again() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.describe(3, vec![copy("data", 33, 0)], &[]);
+    swarm.create("db", &["data"], with_tmpfs);
+    let update_pi3 = |swarm: &mut Swarm, spec| {
+        let node = swarm.0.manager.store().node(NodeId::new(3)).unwrap();
+        swarm
+            .execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
+            .unwrap();
+    };
+    let labels = [("web".to_owned(), "no".to_owned())].into();
+    update_pi3(&mut swarm, NodeSpec { labels, ..<_>::default() });
+    swarm.create("web", &[], |it| {
+        with_tmpfs(it);
+        it.task.placement.constraints = vec!["node.labels.web!=no".to_owned()];
+    });
+    update_pi3(&mut swarm, NodeSpec { availability: Availability::Pause, ..<_>::default() });
+    swarm.assert_runs_on(&["web"], "pi1");
+    swarm.set_availability(3, Availability::Active);
+    let mut on_pi1 = swarm.0.tasks("web").into_iter().filter(|it| it.node == Some(NodeId::new(1)));
+    assert!(on_pi1.all(|it| !it.is_active()), "the task stops before any worker reports");
+    swarm.assert_runs_on(&["web", "db"], "pi3");
 }
 
 #[test]
