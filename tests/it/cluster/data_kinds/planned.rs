@@ -170,6 +170,7 @@ fn a_drain_switches_to_the_standby_and_keeps_the_history() {
 fn a_drain_with_two_managers_prefers_the_standby_to_a_third_node() {
     let mut site = Site::with_all_kinds(3);
     site.run("node promote pi2");
+    super::takeover::wait_for_two_managers(&site);
     drain_and_switch_back(&mut site);
 }
 
