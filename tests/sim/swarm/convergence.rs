@@ -227,7 +227,9 @@ impl World {
         attached.all(|machine| {
             let vip_routes_match = vip.is_none_or(|vip| {
                 if let Some(OverlayRoute::Task { task, node, .. }) = machine.table.overlay(&OverlayKey::Task(vip)) {
-                    return serving.get(task) == Some(&node.unwrap_or(machine.id));
+                    // The last task keeps the address that it borrowed during its stop grace period.
+                    return serving.get(task) == Some(&node.unwrap_or(machine.id))
+                        || (serving.is_empty() && self.is_task_running(*task));
                 }
                 let found = machine.table.overlay(&OverlayKey::Service(vip));
                 let Some(OverlayRoute::Service { backends, .. }) = found else { return false };
