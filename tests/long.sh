@@ -10,14 +10,14 @@ cd "$top"
 . tests/lib/stages.sh
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
-stages=(sim:30 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:40 mesh:5 postgres:25
+stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:40 mesh:5 postgres:25
   standby:25 hint:10 boards:40 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 vpn:3
   upgrade:25 systemd:1 bench:230 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:20 vm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card pull stack_config)
 stage_results=target/long/stages.txt
 
-# Runs SEEDS seeds of each scenario, from SEED_START. The default takes 50 CPU minutes.
+# Runs SEEDS seeds of each scenario, from SEED_START. The default takes 120 CPU minutes.
 stage_sim() { SEEDS=${SEEDS:-1000} cargo test --profile sim --quiet --test sim; }
 
 # Runs `cargo test`, after installing the programs that the tests run.
