@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(FenceRecord::with_removal(&store, ServiceId::new(1), 10), None);
         for id in 1..=101 {
             let object = FenceRecord::with_removal(&store, ServiceId::new(id), 11).unwrap();
-            super::super::apply(&mut store, vec![object], <_>::default());
+            crate::logic::restore::apply(&mut store, vec![object], <_>::default());
         }
         let latest: Vec<_> = (2..=101).map(ServiceId::new).collect();
         assert_eq!(FenceRecord::read(&store).removed_services, latest);
