@@ -17,7 +17,10 @@ const DEPARTED_MAX: usize = 4_096;
 
 /// The tasks of the current and of recent tables. Empty on a node without peers.
 #[derive(Debug, Default)]
-pub(super) struct History(BTreeMap<TaskId, Record>);
+pub(super) struct History {
+    records: BTreeMap<TaskId, Record>,
+    updated_at: u64,
+}
 
 #[derive(Debug)]
 struct Record {
@@ -34,9 +37,12 @@ impl History {
         if !new.overlays().any(|route| matches!(route, OverlayRoute::Peer { .. })) {
             return *self = Self::default();
         }
+        // The times order the updates, but those of one event loop iteration have the same `now`.
+        let now = now.max(self.updated_at + 1);
+        self.updated_at = now;
         let present = tasks(new);
         let (mut departed, mut has_departures) = (0, false);
-        self.0.retain(|task, record| {
+        self.records.retain(|task, record| {
             if present.contains(task) {
                 (record.left_at, record.names) = (None, Vec::new());
                 return true;
@@ -47,7 +53,7 @@ impl History {
         });
         for task in present {
             let record = Record { entered_at: now, left_at: None, names: Vec::new() };
-            self.0.entry(task).or_insert(record);
+            self.records.entry(task).or_insert(record);
         }
         if has_departures {
             self.record_names(old);
@@ -60,7 +66,8 @@ impl History {
             for address in addresses.iter().filter(|_| name.starts_with("tasks.")) {
                 if let Some(OverlayRoute::Task { task, .. }) =
                     old.overlay(&OverlayKey::Task(*address))
-                    && let Some(record) = self.0.get_mut(task).filter(|it| it.left_at.is_some())
+                    && let Some(record) =
+                        self.records.get_mut(task).filter(|it| it.left_at.is_some())
                 {
                     record.names.push(route.key());
                 }
@@ -71,13 +78,13 @@ impl History {
     /// Whether `lost` has left the routes, and `task` of the same service has entered them since.
     pub(super) fn replaces(&self, task: TaskId, lost: TaskId) -> bool {
         // A forgotten task left long ago.
-        let left_at = self.0.get(&lost).map_or(Some(0), |record| record.left_at);
-        left_at.zip(self.0.get(&task)).is_some_and(|(left_at, it)| it.entered_at >= left_at)
+        let left_at = self.records.get(&lost).map_or(Some(0), |record| record.left_at);
+        left_at.zip(self.records.get(&task)).is_some_and(|(left_at, it)| it.entered_at >= left_at)
     }
 
     /// The DNS names that list the other tasks of the service of `lost`.
     pub(super) fn names(&self, lost: TaskId) -> &[OverlayKey] {
-        self.0.get(&lost).map_or(&[], |record| &record.names)
+        self.records.get(&lost).map_or(&[], |record| &record.names)
     }
 }
 
@@ -145,8 +152,9 @@ mod tests {
         ];
         for (case, tables, expected) in cases {
             let mut routes = Routes::default();
-            for (now, tasks) in (1..).zip(tables) {
-                routes.update(table(tasks), now, now);
+            for (version, tasks) in (1..).zip(tables) {
+                // All updates arrive at the same time, so only their order counts.
+                routes.update(table(tasks), version, 1);
             }
             let expected: Vec<SocketAddr> =
                 expected.iter().map(|host| (address(*host), 80).into()).collect();
@@ -173,11 +181,11 @@ mod tests {
     #[test]
     fn departed_tasks_are_forgotten() {
         let mut history = History::default();
-        history.update(&table(&[]), &table(&[1]), 0);
-        history.update(&table(&[1]), &table(&[2]), 1);
-        assert_eq!(history.0.len(), 2);
-        history.update(&table(&[2]), &table(&[2]), 1 + RETENTION_US);
-        assert_eq!(history.0.len(), 1);
+        history.update(&table(&[]), &table(&[1]), 1);
+        history.update(&table(&[1]), &table(&[2]), 2);
+        assert_eq!(history.records.len(), 2);
+        history.update(&table(&[2]), &table(&[2]), 2 + RETENTION_US);
+        assert_eq!(history.records.len(), 1);
         assert!(history.replaces(TaskId::new(2), TaskId::new(1)));
     }
 }
