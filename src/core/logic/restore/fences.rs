@@ -92,18 +92,24 @@ pub(crate) fn exceeds(fence: Fence, limit: Fence) -> bool {
 mod tests {
     use super::*;
 
-    #[test]
-    fn record_format_is_stable() {
+    fn encoded_record(removed_services: Vec<ServiceId>) -> String {
         let absent = [(NodeId::new(2), Fence { epoch: 1, term: 3, index: 300 })].into();
-        let record = FenceRecord { term_offset: 4, absent, ..<_>::default() };
+        let record = FenceRecord { term_offset: 4, absent, removed_services };
         let Some(Object::Resource(resource)) =
             record.to_object(&Store::default(), ResourceId::new(1))
         else {
             panic!("the record fits")
         };
         let text: String = resource.payload.iter().map(|byte| format!("{byte:02x}")).collect();
+        text + "\n"
+    }
+
+    #[test]
+    fn record_format_is_stable() {
         expect_test::expect_file!["../../../../tests/data/wire/fence-record-1.hex"]
-            .assert_eq(&format!("{text}\n"));
+            .assert_eq(&encoded_record(Vec::new()));
+        expect_test::expect_file!["../../../../tests/data/wire/fence-record-level-11.hex"]
+            .assert_eq(&encoded_record(vec![ServiceId::new(5)]));
     }
 
     #[test]
