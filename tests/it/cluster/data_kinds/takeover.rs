@@ -124,6 +124,27 @@ fn a_worker_takes_over_with_a_backup_and_the_old_manager_starts_no_writer() {
 }
 
 #[test]
+fn a_project_that_is_removed_after_a_takeover_stays_removed() {
+    let mut site = with_standbys();
+    back_up(&site);
+    site.run("compose up -d --force-recreate");
+    lose(&mut site, PI1);
+    take_over(&site, BACKUP);
+    site.write_all(PI2, "second");
+    site.run("compose down");
+    boot(&mut site, PI1);
+    wait_for_output(&site, "node ls --format {{.Status}}", "Ready\nReady\n");
+    let old = &site.cluster.nodes[PI1];
+    old.wait("the old tasks stop", || {
+        (old.api("/containers/json") == serde_json::json!([])).then_some(())
+    });
+    assert_eq!(site.run("service ls -q").out, "");
+    site.run("compose up -d");
+    site.assert_all_serve(PI2, "second");
+    wait_for_standbys(&site, PI1);
+}
+
+#[test]
 fn a_backup_from_before_the_standbys_serves_two_takeovers() {
     let mut site = Site::with_all_kinds(2);
     back_up(&site);
