@@ -227,9 +227,11 @@ impl World {
         attached.all(|machine| {
             let vip_routes_match = vip.is_none_or(|vip| {
                 if let Some(OverlayRoute::Task { task, node, .. }) = machine.table.overlay(&OverlayKey::Task(vip)) {
-                    // The last task keeps the address that it borrowed during its stop grace period.
+                    // The last task keeps the address that it borrowed until its node reports the stop.
+                    let stored = self.reference.store.task(*task);
+                    let is_stopping = stored.is_some_and(|it| it.status.state <= TaskState::Running);
                     return serving.get(task) == Some(&node.unwrap_or(machine.id))
-                        || (serving.is_empty() && self.is_task_running(*task));
+                        || (serving.is_empty() && is_stopping);
                 }
                 let found = machine.table.overlay(&OverlayKey::Service(vip));
                 let Some(OverlayRoute::Service { backends, .. }) = found else { return false };
