@@ -35,6 +35,7 @@ if [ ! -e "$PGDATA/PG_VERSION" ]; then
   echo initdb >>/shared/events
   initdb --no-locale --auth trust $POSTGRES_INITDB_ARGS
   echo 'host all all all trust' >>"$PGDATA/pg_hba.conf"
+  busybox sync "$PGDATA/pg_hba.conf"
   echo 'CREATE TABLE tokens (token uuid DEFAULT gen_random_uuid())' | postgres --single postgres
 fi
 exec postgres -c listen_addresses='*' -c unix_socket_directories= -c shared_buffers=16MB "$@"

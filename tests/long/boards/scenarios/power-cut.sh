@@ -6,8 +6,6 @@
 deploy_databases
 deploy_web 9 8
 record_baseline
-# The image edits pg_hba.conf without a sync, and the kernel would take half a minute to write it.
-for n in "${nodes[@]}"; do card_sync "$n"; done
 
 board_off 1 2 3
 board_on 1
