@@ -4,7 +4,7 @@
 //! to remove an instance that a process has open, so any daemon may try to remove all of skep's.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
@@ -86,7 +86,10 @@ impl Instance {
         }
         let mut sum = 0u64;
         for processor in fs::read_dir(self.path.join("per_cpu"))? {
-            let stats = fs::read_to_string(processor?.path().join("stats"))?;
+            // The kernel formats this file again for each read, so several reads would garble it.
+            let mut buffer = [0; 4_096];
+            let length = File::open(processor?.path().join("stats"))?.read(&mut buffer)?;
+            let stats = String::from_utf8_lossy(&buffer[..length]);
             for name in ["overrun: ", "commit overrun: ", "dropped events: ", "read events: "] {
                 let count = stats.lines().find_map(|it| it.strip_prefix(name)?.parse().ok());
                 sum = sum.wrapping_add(count.ok_or(io::ErrorKind::InvalidData)?);
@@ -142,4 +145,35 @@ fn open_tracefs() -> io::Result<File> {
     })?;
     // SAFETY: the call takes only integers.
     own(unsafe { libc::syscall(libc::SYS_fsmount, raw, CLOEXEC, none) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn the_write_hint_counts_events_while_they_arrive() {
+        const EVENTS: u64 = 50_000;
+        let instance =
+            Instance::create("counts").expect("this test needs root: use --skip write_hint");
+        let event = instance.path.join("events").join(WRITE_EVENT);
+        fs::write(event.join("filter"), "dev == 1").unwrap();
+        fs::write(event.join("enable"), "1").unwrap();
+        let mut marker = File::create(instance.path.join("trace_marker")).unwrap();
+        let mut stream = File::open(instance.path.join("trace_pipe")).unwrap();
+        let writer = std::thread::spawn(move || {
+            for _ in 0..EVENTS {
+                marker.write_all(b"x").unwrap();
+                assert_ne!(stream.read(&mut [0; 512]).unwrap(), 0);
+            }
+        });
+        let mut counts = Vec::new();
+        while !writer.is_finished() {
+            counts.push(instance.consumed_events().unwrap());
+        }
+        assert!(counts.is_sorted());
+        assert_eq!(instance.consumed_events().unwrap(), EVENTS);
+    }
 }

@@ -103,7 +103,8 @@ fn compare_rounds(name: &str, has_partition: bool, options: &str) {
     let disk = Disk::new(name, has_partition, options);
     let writer = Mutex::new(Writer::create(&disk.path(FILE), seed));
     let mut pairs = ["a", "b"].map(|it| standby(&format!("{name}-{it}"), &disk));
-    assert_eq!(disk.instances().len(), 1, "the standbys share a trace");
+    let instances = disk.instances();
+    assert_eq!(instances.len(), 1, "the standbys share a trace");
     let (mut methods, mut number) = (Vec::new(), 0);
     while methods.len() < rounds {
         number += 1;
@@ -123,6 +124,8 @@ fn compare_rounds(name: &str, has_partition: bool, options: &str) {
         if compare_round(pair, &writer, &format!("SEED={seed}, round {number}")) {
             methods.push(pair.index.hints.method());
         }
+        assert!(!disk.path("marker").exists(), "SEED={seed}, round {number}: a miss was reported");
+        assert_eq!(disk.instances(), instances, "SEED={seed}, round {number}: the trace stopped");
     }
     let [hinted, lost] = [Method::Hint, Method::LostEvents]
         .map(|method| methods.iter().filter(|it| **it == method).count());
