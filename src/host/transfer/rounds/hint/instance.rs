@@ -164,9 +164,11 @@ mod tests {
         let mut marker = File::create(instance.path.join("trace_marker")).unwrap();
         let mut stream = File::open(instance.path.join("trace_pipe")).unwrap();
         let writer = std::thread::spawn(move || {
+            // Linux 6.1 refuses a marker from a page that is not mapped yet, such as a constant's.
+            let mut buffer = [b'x'; 512];
             for _ in 0..EVENTS {
-                marker.write_all(b"x").unwrap();
-                assert_ne!(stream.read(&mut [0; 512]).unwrap(), 0);
+                marker.write_all(&buffer[..1]).unwrap();
+                assert_ne!(stream.read(&mut buffer).unwrap(), 0);
             }
         });
         let mut counts = Vec::new();

@@ -54,7 +54,8 @@ fn overflow(disk: &Disk, writer: &mut Writer) {
     writer.wait();
     // On a slow machine the reader keeps up with the disk, but not with this.
     let marker = fs::File::create(disk.instances()[0].join("trace_marker")).unwrap();
-    (0..100).for_each(|_| std::io::Write::write_all(&mut &marker, &[b'x'; 500]).unwrap());
+    let text = [b'x'; 500];
+    (0..100).for_each(|_| std::io::Write::write_all(&mut &marker, &text).unwrap());
     disk.set_trace_file("buffer_size_kb", "512");
 }
 
