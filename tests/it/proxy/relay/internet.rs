@@ -144,6 +144,8 @@ impl Internet {
             }
             internet.add_node(*site);
         }
+        // A worker whose neighbour does not listen yet would use a relay until its next probe.
+        (0..sites.len()).for_each(|node| internet.open_tunnel_port(node));
         (0..sites.len()).for_each(|node| internet.apply_routes(node));
         internet
     }
@@ -207,6 +209,15 @@ impl Internet {
             roots: vec![self.authority.root().der().to_vec()],
             removed: Vec::new(),
         }
+    }
+
+    /// Applies a node's routes without the tasks, so that its proxy listens but dials no tunnel.
+    fn open_tunnel_port(&mut self, node: usize) {
+        let mut table = RouteTable::new();
+        for route in self.routes(node).overlays() {
+            table.insert_overlay(route.clone()).unwrap();
+        }
+        self.apply(node, &table);
     }
 
     /// Sends a node's identity and routes to its proxy.
