@@ -37,7 +37,9 @@ check default_privileges '*CapEff*' process_status plain 'Umask|Cap...|NoNewPriv
 check reduced_privileges '*NoNewPrivs: 1' process_status tuned 'Cap...|NoNewPrivs'
 check read_only '*Read-only*[exit 1]' inside tuned 'touch /tmp/file 2>&1'
 check shm_size '*16384*' matching 'size=[0-9]+' inside tuned 'grep /dev/shm /proc/mounts'
-check ulimits '500;600' inside tuned 'ulimit -Sn; ulimit -Hn'
+check ulimits '*files *500 *600 *' inside tuned 'grep "open files" /proc/1/limits'
+# With runc 1.1.5, the Go runtime sometimes raises the soft limit of an exec to the hard limit.
+check exec_ulimit 600 inside tuned 'ulimit -Hn'
 check sysctls 777 inside tuned 'cat /proc/sys/net/core/somaxconn'
 check default_sysctls '0;0 *' inside plain 'cd /proc/sys/net/ipv4; cat ip_unprivileged_port_start ping_group_range'
 check oom_score 200 inside tuned 'cat /proc/1/oom_score_adj'
