@@ -217,6 +217,10 @@ power_cycle() {
   # A machine that has just restarted has no replicas to replace, which gives a negative time.
   running_after "$observer" web 8 "$from" "$victim" | awk '$1 > 0' >>"$2.elsewhere"
   wait "$writer"
+  # A power cut loses the packets in sockets and in the ARP queue. If the dead leader's last
+  # heartbeats arrived, the followers would assume a slow link and lengthen their election timeouts.
+  ss -N "$swarm_ns$1" --tcp --kill state connected >/dev/null
+  ip -n "$swarm_ns$1" neighbour flush dev eth0
   machine_plug "$1"
   machine_start "$1"
   for n in 1 2 3; do swarm_ready 4 "$n"; done
