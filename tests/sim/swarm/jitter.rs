@@ -22,6 +22,10 @@ const FAILOVER_MAX: Span = Span::from_secs(1);
 const COMMAND_INTERVAL: Span = Span::from_secs(2);
 const COMMAND_TIMEOUT: Span = Span::from_secs(COMMAND_TIMEOUT_SECS);
 
+/// Each manager measures its own delays, so the first scans may depose each of the three once.
+const FIRST_SCANS: Span = Span::from_secs(120);
+const FIRST_SCANS_ELECTIONS_MAX: u64 = 3;
+
 /// Disk stalls begin and end at multiples of this.
 const STEP: Span = Span::from_millis(100);
 
@@ -92,10 +96,15 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     let fault = [StallingDisks, PowerSaving, Scans, InboundScans][(options.seed % 4) as usize];
     let mut world = World::with_three_managers(options.seed);
     world.counts.insert("elections", 0);
-    world.run_commands_during(fault);
+    world.start_jitter(fault);
+    world.run_commands_for(FIRST_SCANS);
+    let early_elections = world.counts["elections"];
+    world.run_commands_for(Span(FAULT_PHASE.0 - FIRST_SCANS.0));
     world.run_for(WINDOW + WINDOW + Span::from_secs(1));
     let elections = world.counts["elections"];
-    assert!(elections <= ELECTIONS_MAX, "liveness_leader_stays: {elections} elections, {fault:?}");
+    let has_adapted = matches!(fault, Scans | InboundScans) && elections == early_elections;
+    let limit = if has_adapted { FIRST_SCANS_ELECTIONS_MAX } else { ELECTIONS_MAX };
+    assert!(elections <= limit, "liveness_leader_stays: {elections} elections, {fault:?}");
     count(&mut world.counts, "elections under jitter", elections);
     assert!(
         world.jitter.pending.is_empty(),
@@ -155,11 +164,14 @@ impl World {
             .position(|machine| machine.manager().is_some_and(|manager| manager.is_leader()))
     }
 
-    fn run_commands_during(&mut self, fault: Fault) {
+    fn start_jitter(&mut self, fault: Fault) {
         let stalls = self.machines.iter().map(|_| fault.stalls(&mut self.scenario_rng, self.now));
         (self.jitter.stalls, self.jitter.fault) = (stalls.collect(), Some(fault));
-        for step in 0..FAULT_PHASE.0 / STEP.0 {
-            if fault == Fault::StallingDisks {
+    }
+
+    fn run_commands_for(&mut self, span: Span) {
+        for step in 0..span.0 / STEP.0 {
+            if self.jitter.fault == Some(Fault::StallingDisks) {
                 for (host, machine) in self.machines.iter_mut().enumerate() {
                     let until = self.jitter.stalled_until(host, self.now);
                     machine.disk.stalled_until = until.unwrap_or_default();
