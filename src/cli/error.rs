@@ -171,3 +171,8 @@ pub(crate) fn report(result: Result<(), CliError>) {
         // Standard error is closed.
     }
 }
+
+/// Accepts that the object of a request is already gone.
+pub(crate) fn ignore_not_found<T>(result: Result<T, CliError>) -> Result<(), CliError> {
+    result.map(drop).or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+}

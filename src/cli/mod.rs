@@ -4,14 +4,18 @@
 //! running a daemon, are injected as [`Hooks`].
 
 pub mod args;
+mod attach;
 pub mod client;
 pub mod commands;
 pub mod context;
 pub mod credentials;
 mod defaults;
+mod deploy;
 mod embedded;
 pub mod error;
+mod export_stream;
 mod hooks;
+mod images;
 pub(crate) mod input;
 mod json;
 mod local_only;
@@ -19,6 +23,7 @@ pub mod manual;
 mod node_warnings;
 pub mod output;
 pub mod parse;
+mod tasks;
 mod text;
 
 use std::io::{self, Write};
@@ -26,14 +31,14 @@ use std::process::ExitCode;
 
 use argh::{ArgsInfo, FromArgs};
 
-use self::args::argv::EarlyExit;
-use crate::cli::args::argv;
-use crate::cli::args::help;
-use crate::cli::commands::{
-    backup, cluster_check, completion, container, dashboard, exec, host, image, login, network,
-    node, payload, service, stack, swarm, system, unlock, volume,
+use self::args::argv::{self, EarlyExit};
+use self::args::help;
+use self::attach::exec;
+use self::commands::{
+    backup, cluster_check, completion, container, dashboard, host, image, login, network, node,
+    payload, service, stack, swarm, system, unlock, volume,
 };
-use crate::cli::input::join_file;
+use self::input::join_file;
 use args::swarm::{Swarm, SwarmCommand};
 use args::{Command, Skep};
 #[cfg(any(test, feature = "fuzzing"))]
@@ -132,7 +137,7 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         )),
         Command::Check(check) => host::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
-        Command::Compose(args) => stack::compose::run(args, ctx),
+        Command::Compose(args) => commands::compose::run(args, ctx),
         Command::Config(config) => payload::config(config.command, ctx),
         Command::Container(container) => container::run(container.command, ctx),
         Command::Inspect(inspect) => commands::inspect::any(&inspect, ctx),
@@ -172,7 +177,7 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Logout(args) => login::logout(&args, ctx),
         Command::Network(network) => network::run(network.command, ctx),
         Command::Node(node) => node::run(node.command, ctx),
-        Command::Pull(pull) => image::pull(&pull, ctx),
+        Command::Pull(pull) => images::pull(&pull, ctx),
         Command::Secret(secret) => payload::secret(secret.command, ctx),
         Command::Service(service) => service::run(service.command, ctx),
         Command::Stack(stack) => stack::run(stack.command, ctx),

@@ -8,9 +8,11 @@ pub(crate) mod data;
 mod leader_wait;
 pub(crate) mod nodes;
 pub mod query;
+pub(crate) mod services;
 mod ssh;
 mod ssh_session;
 mod ssh_target;
+pub(crate) mod standbys;
 
 use std::fmt;
 use std::io::{self, Read};
@@ -400,4 +402,9 @@ pub(crate) fn retry_on_conflict<T>(
             result => return result,
         }
     }
+}
+
+/// The API path of a container's `action`.
+pub(crate) fn container_path(container: &str, action: &str) -> String {
+    format!("/containers/{}/{action}", encode(container))
 }

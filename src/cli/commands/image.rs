@@ -6,21 +6,18 @@ use std::io::{self, IsTerminal, Read};
 use super::{image_history, image_save};
 use crate::base::duration::human_duration;
 use crate::base::units::{human_size, human_size_3};
-use crate::cli::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Pull, Rm, Tag};
+use crate::cli::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Rm, Tag};
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Payload, encode};
 use crate::cli::context::{Context, confirm};
-use crate::cli::credentials::registry_auth;
 use crate::cli::error::{CliError, plain};
+use crate::cli::images::pull;
 use crate::cli::json;
-use crate::cli::output::age;
-use crate::cli::output::format;
-use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::format::{self, Listing, Row, row};
 use crate::cli::output::progress_bar::ProgressBar;
-use crate::cli::output::pull_progress;
+use crate::cli::output::{age, pull_progress};
 use crate::cli::text::short_id;
 use crate::model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
-use crate::model::image::reference::has_tag;
 
 const HEADINGS: [(&str, &str); 7] = [
     ("ID", "IMAGE ID"),
@@ -69,38 +66,6 @@ pub(super) fn platform_parameter(text: &str) -> Result<String, CliError> {
 fn tag(args: &Tag, ctx: &Context) -> Result<(), CliError> {
     let path = format!("/images/{}/tag?repo={}", encode(&args.source), encode(&args.target));
     ctx.client.post_empty(&path).map(drop)
-}
-
-/// Downloads an image from a registry.
-pub(crate) fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
-    let image = &args.image;
-    let (name, tag) = match image.split_once('@') {
-        Some((name, digest)) => (name.to_owned(), digest.to_owned()),
-        None if has_tag(image) => {
-            let (name, tag) = image.rsplit_once(':').unwrap_or((image, "latest"));
-            (name.to_owned(), tag.to_owned())
-        }
-        None => {
-            if !args.quiet {
-                ctx.print_line("Using default tag: latest")?;
-                ctx.flush()?;
-            }
-            (image.clone(), "latest".to_owned())
-        }
-    };
-    let mut path = format!("/images/create?fromImage={}&tag={}", encode(&name), encode(&tag));
-    if let Some(platform) = &args.platform {
-        path.push_str(&format!("&platform={}", encode(platform)));
-    }
-    let login = registry_auth::header_or_warn(ctx, image)?;
-    let client = ctx.client.with_registry_auth(login.as_deref());
-    let response = client.stream("POST", &path, Payload::None)?;
-    pull_progress::render(response.body, ctx, args.quiet).map_err(|error| match login {
-        Some(_) => error,
-        None => registry_auth::with_advice(error, image),
-    })?;
-    let separator = if tag.contains(':') { '@' } else { ':' };
-    ctx.print_line(&pull_progress::canonical(&format!("{name}{separator}{tag}")))
 }
 
 /// Loads images from a tar archive.

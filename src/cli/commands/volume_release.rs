@@ -42,7 +42,7 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
         )));
     }
     // An older daemon has no standbys.
-    let standbys = standby::fetch(&ctx.client).unwrap_or_default();
+    let standbys = crate::cli::client::standbys::fetch(&ctx.client).unwrap_or_default();
     if let Some(node) = to.as_ref().filter(|it| !has_copy(it, &copies))
         && standbys.iter().any(|it| it.covers(name) && matches!(&*it.state, "current" | "behind"))
     {

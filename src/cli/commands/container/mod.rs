@@ -1,6 +1,5 @@
 //! `container …`. The daemon forwards a request for a container to the container's node.
 
-pub(super) mod attach;
 pub(super) mod cp;
 pub(super) mod ls;
 mod stats;
@@ -9,10 +8,11 @@ mod top;
 use std::io::BufReader;
 use std::time::{Duration, Instant};
 
+use super::run;
+use super::service::logs::parse_time;
 use crate::cli::args::container::{ContainerCommand, Inspect, Logs, Port, Restart, Stop};
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::commands::service::logs::parse_time;
-use crate::cli::commands::stack::compose::standalone;
+use crate::cli::attach::{self, exec};
+use crate::cli::client::{Client, Payload, container_path, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;
@@ -29,17 +29,17 @@ pub(crate) fn run(command: ContainerCommand, ctx: &mut Context) -> Result<(), Cl
     match command {
         ContainerCommand::Cp(args) => cp::run(&args, ctx),
         ContainerCommand::Attach(args) => attach::run(&args, ctx),
-        ContainerCommand::Create(args) => standalone::create(&args, ctx),
-        ContainerCommand::Exec(args) => super::exec::run(&args, ctx),
+        ContainerCommand::Create(args) => run::create(&args, ctx),
+        ContainerCommand::Exec(args) => exec::run(&args, ctx),
         ContainerCommand::Pause(args) => post_each(&args.containers, "pause", ctx),
         ContainerCommand::Port(args) => port(&args, ctx),
-        ContainerCommand::Prune(args) => standalone::prune(&args, ctx),
+        ContainerCommand::Prune(args) => run::prune(&args, ctx),
         ContainerCommand::Rm(args) => {
-            for_each(&args.containers, ctx, &|name, ctx| standalone::remove(name, &args, ctx))
+            for_each(&args.containers, ctx, &|name, ctx| run::remove(name, &args, ctx))
         }
-        ContainerCommand::Run(args) => standalone::run(&args, ctx),
+        ContainerCommand::Run(args) => run::run(&args, ctx),
         ContainerCommand::Start(args) if args.attach || args.interactive => {
-            standalone::start_attached(&args, ctx)
+            run::start_attached(&args, ctx)
         }
         ContainerCommand::Start(args) => post_each(&args.containers, "start", ctx),
         ContainerCommand::Unpause(args) => post_each(&args.containers, "unpause", ctx),
@@ -66,11 +66,6 @@ pub(crate) fn run(command: ContainerCommand, ctx: &mut Context) -> Result<(), Cl
     }
 }
 
-/// The API path of a container's `action`.
-pub(super) fn path(container: &str, action: &str) -> String {
-    format!("/containers/{}/{action}", encode(container))
-}
-
 fn query(signal: Option<String>, timeout: Option<String>) -> String {
     let [signal, timeout] = [signal, timeout].map(|value| encode(&value.unwrap_or_default()));
     format!("signal={signal}&t={timeout}")
@@ -84,15 +79,16 @@ pub(super) fn post_each(
 ) -> Result<(), CliError> {
     for_each(containers, ctx, &|name, ctx| {
         // A stop can outlast the timeout of a buffered response.
-        ctx.client.stream("POST", &path(name, action), Payload::None)?;
+        ctx.client.stream("POST", &container_path(name, action), Payload::None)?;
         ctx.print_line(name)
     })
 }
 
 /// Also waits a moment for the managers to learn of the exit, which frees the container's ports.
 fn kill(name: &str, ctx: &mut Context) -> Result<(), CliError> {
-    let container: ContainerInspect = ctx.client.get(&path(name, "json")).unwrap_or_default();
-    ctx.client.stream("POST", &path(name, "kill"), Payload::None)?;
+    let container: ContainerInspect =
+        ctx.client.get(&container_path(name, "json")).unwrap_or_default();
+    ctx.client.stream("POST", &container_path(name, "kill"), Payload::None)?;
     let (labels, start) = (&container.config.labels, Instant::now());
     let has_ports = is_compose(labels) && !container.host_config.port_bindings.is_empty();
     while let Some(id) = labels.get(DETAIL_TASK).filter(|_| has_ports)
@@ -128,7 +124,7 @@ pub(super) fn wait(client: &Client, container: &str) -> Result<u8, CliError> {
     let mut failures = 0;
     let text = loop {
         let began = Instant::now();
-        match client.stream("POST", &path(container, "wait"), Payload::None) {
+        match client.stream("POST", &container_path(container, "wait"), Payload::None) {
             Err(CliError::Daemon { status: 500.., .. }) if failures < WAIT_FAILURES_MAX => {
                 failures = if began.elapsed() > Duration::from_secs(60) { 1 } else { failures + 1 };
                 std::thread::sleep(Duration::from_secs(1));
@@ -146,7 +142,7 @@ pub(super) fn published_ports(
     container: &str,
     wanted: Option<&str>,
 ) -> Result<Vec<(String, String)>, CliError> {
-    let inspected: ContainerInspect = client.get(&path(container, "json"))?;
+    let inspected: ContainerInspect = client.get(&container_path(container, "json"))?;
     let mut ports = Vec::new();
     for (port, bindings) in inspected.network_settings.ports {
         let is_wanted = wanted.is_none_or(|it| it == port || Some(it) == port.strip_suffix("/tcp"));
@@ -174,14 +170,14 @@ fn port(args: &Port, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
-    let get = |name: &str| ctx.client.get_text(&path(name, "json"));
+    let get = |name: &str| ctx.client.get_text(&container_path(name, "json"));
     let (text, errors) = format::inspect_all("", &args.containers, args.format.as_deref(), get)?;
     ctx.print(&text)?;
     format::report_errors(ctx, &errors)
 }
 
 fn logs(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
-    let container: ContainerInspect = ctx.client.get(&path(&args.container, "json"))?;
+    let container: ContainerInspect = ctx.client.get(&container_path(&args.container, "json"))?;
     let mut action = format!(
         "logs?stdout=1&stderr=1&follow={}&details={}&timestamps={}&tail={}",
         args.follow,
@@ -195,7 +191,8 @@ fn logs(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
             action.push_str(&format!("&{name}={}", encode(&seconds)));
         }
     }
-    let response = ctx.client.stream("GET", &path(&container.id, &action), Payload::None)?;
+    let response =
+        ctx.client.stream("GET", &container_path(&container.id, &action), Payload::None)?;
     let mut body = BufReader::new(response.body);
     if container.config.tty {
         return log_stream::copy_raw(&mut body, ctx);

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::path;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::units::{bytes_size, human_size_3};
 use crate::cli::args::usage::Stats;
-use crate::cli::client::Client;
 use crate::cli::client::nodes::{self, NodeClient};
+use crate::cli::client::{Client, container_path};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format::{Listing, Row, report_errors, row};
@@ -95,7 +94,7 @@ pub(super) fn run(args: &Stats, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn running_container_id(client: &Client, name: &str) -> Result<String, CliError> {
-    let container: ContainerInspect = client.get(&path(name, "json"))?;
+    let container: ContainerInspect = client.get(&container_path(name, "json"))?;
     if !container.state.running {
         return Err(plain(format!("container {name} is not running")));
     }

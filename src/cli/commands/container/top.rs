@@ -1,9 +1,8 @@
 //! `container top`.
 
-use super::path;
 use crate::base::escape;
 use crate::cli::args::usage;
-use crate::cli::client::encode;
+use crate::cli::client::{container_path, encode};
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::cli::output::table;
@@ -11,7 +10,7 @@ use crate::model::engine::stats::Top;
 
 pub(super) fn run(args: &usage::Top, ctx: &mut Context) -> Result<(), CliError> {
     let action = format!("top?ps_args={}", encode(&args.ps_options.join(" ")));
-    let top: Top = ctx.client.get(&path(&args.container, &action))?;
+    let top: Top = ctx.client.get(&container_path(&args.container, &action))?;
     let line = |cells: &Vec<String>| {
         cells.iter().map(|cell| escape::single_line(cell)).collect::<Vec<_>>().join("\t")
     };

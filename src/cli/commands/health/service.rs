@@ -2,9 +2,9 @@
 
 use super::task::{RatedTask, is_global};
 use super::{Health, Level, MINUTE, crash_loop, is_within, sentences, time_until};
-use crate::cli::commands::service::progress::rollback_cause;
-use crate::cli::commands::stack::progress::is_periodic;
+use crate::cli::deploy::wait::snapshot::is_periodic;
 use crate::cli::output::age;
+use crate::cli::tasks::rollback_cause;
 use crate::model::compose_labels::is_one_off;
 use crate::model::engine::service::Service;
 use crate::model::local_data::LABEL_NAMESPACE;

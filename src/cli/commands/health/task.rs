@@ -1,8 +1,8 @@
 //! The health of a task.
 
 use super::{Health, Level, micros, time_until};
-use crate::cli::commands::stack::progress::is_periodic;
 use crate::cli::commands::tasks::has_ended;
+use crate::cli::deploy::wait::snapshot::is_periodic;
 use crate::cli::output::{age, cause};
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;

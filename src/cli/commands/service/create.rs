@@ -3,15 +3,16 @@
 use std::path::{Component, Path};
 
 use super::flags::{self, labels};
-use super::{environment, health, image, lists, payloads, progress, update};
+use super::{health, lists, payloads, progress, update};
 use crate::cli::args::create::Create;
 use crate::cli::args::service_flags::ServiceFlags;
 use crate::cli::client::data::check_feature_level;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
 use crate::cli::error::{CliError, plain};
-use crate::cli::node_warnings;
+use crate::cli::input::environment;
 use crate::cli::parse::value;
+use crate::cli::{images, node_warnings};
 use crate::model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};
 use crate::model::engine::service::{
     EndpointSpec, ReplicatedJob, ReplicatedService, ServiceMode, ServiceSpec,
@@ -32,7 +33,7 @@ pub(crate) fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     payloads::apply_changes(ctx, &mut container.secrets, &[], &args.secret)?;
     payloads::apply_changes(ctx, &mut container.configs, &[], &args.config)?;
     let auth = if with_registry_auth { requested_header(ctx, &container.image)? } else { None };
-    let lookup = image::pin(ctx, &mut spec.task_template, !no_resolve_image, auth.as_deref())?;
+    let lookup = images::pin(ctx, &mut spec.task_template, !no_resolve_image, auth.as_deref())?;
     let client = ctx.client.with_registry_auth(auth.as_deref());
     let created: Created =
         client.post_json(&format!("/services/create{}", lookup.parameter('?')), &spec)?;

@@ -3,14 +3,13 @@
 //! Existing entries keep their order and new ones are appended. Reordering would change the spec
 //! and replace every task, and the order of name servers is significant. (Docker sorts most lists.)
 
+use crate::cli::input::environment;
 use crate::cli::parse::port::Removal;
 use crate::model::engine::Labels;
 use crate::model::engine::container_spec::{DeviceMapping, Mount, Privileges, Ulimit};
 use crate::model::engine::service::PortConfig;
 use crate::model::engine::task::{DiscreteGenericResource, GenericResource};
 use crate::model::resource::Generic;
-
-use super::environment;
 
 /// Removes by key, then adds `K=V`, so a key that is in both lists is kept.
 pub(crate) fn map(map: &mut Labels, remove: &[String], add: &[String]) {

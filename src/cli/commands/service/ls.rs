@@ -75,7 +75,7 @@ fn replicas(service: &Service) -> String {
     if service.spec.stopped {
         return text + " (stopped)";
     }
-    if let Some(summary) = super::schedule::summary(service) {
+    if let Some(summary) = crate::cli::output::schedule::summary(service) {
         return format!("{text} ({summary})");
     }
     let placement = service.spec.task_template.placement.as_ref();

@@ -1,10 +1,8 @@
 //! The `service` subcommands. `rm` and `rollback` are here; the others have their own modules.
 
 pub mod create;
-pub mod environment;
 pub mod flags;
 pub mod health;
-pub mod image;
 pub mod inspect;
 pub mod lists;
 pub mod logs;
@@ -20,7 +18,8 @@ pub mod update;
 pub mod watch;
 
 use crate::cli::args::service::{Rm, Rollback, ServiceCommand};
-use crate::cli::client::{Client, encode};
+use crate::cli::client::Client;
+use crate::cli::client::services::{path, send};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
@@ -47,10 +46,6 @@ fn find(client: &Client, name: &str) -> Result<Service, CliError> {
     client.get(&path(name)).map_err(|error| not_found(error, name))
 }
 
-fn path(name: &str) -> String {
-    format!("/services/{}", encode(name))
-}
-
 /// Maps a 404 to Docker's "No such service" message.
 fn not_found(error: CliError, name: &str) -> CliError {
     if error.is_not_found() { plain(format!("Error: No such service: {name}")) } else { error }
@@ -72,14 +67,8 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
 
 fn rollback(args: &Rollback, ctx: &mut Context) -> Result<(), CliError> {
     let service = find(&ctx.client, &args.service)?;
-    update::send(
-        &ctx.client,
-        &service.id,
-        service.version.index,
-        &service.spec,
-        "&rollback=previous",
-    )
-    .and_then(|warnings| update::warn(ctx, &warnings))?;
+    send(&ctx.client, &service.id, service.version.index, &service.spec, "&rollback=previous")
+        .and_then(|warnings| update::warn(ctx, &warnings))?;
     ctx.print_line(&args.service)?;
     if args.detach {
         return node_warnings::report_service(ctx, &service.id, true);

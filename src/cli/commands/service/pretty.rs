@@ -28,7 +28,7 @@ fn write(out: &mut String, service: &Service, now: i64) -> fmt::Result {
     writeln!(out, "\nID:\t\t{}\nName:\t\t{}", service.id, spec.name)?;
     write_pairs(out, "Labels:", &spec.labels)?;
     writeln!(out, "Service Mode:\t{}", capitalize(ls::mode(service)))?;
-    if let Some(text) = super::schedule::describe(service) {
+    if let Some(text) = crate::cli::output::schedule::describe(service) {
         writeln!(out, " Schedule:\t{text}")?;
     }
     if let Some(mode) = &spec.mode.replicated {

@@ -15,11 +15,11 @@ use super::path;
 use super::watch::{ServiceSnapshot, WaitOutcome, Watch};
 use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
-use crate::cli::commands::tasks::NameResolver;
 use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
-use crate::cli::output::age::parse_micros;
+use crate::cli::output::screen::Screen;
+use crate::cli::tasks::failed_task;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
@@ -55,7 +55,7 @@ fn watch(
     ctx.flush()?;
     loop {
         let snapshot = fetch_snapshot(&ctx.client, id)?;
-        if let Some(text) = super::schedule::describe(&snapshot.service) {
+        if let Some(text) = crate::cli::output::schedule::describe(&snapshot.service) {
             return if quiet { Ok(()) } else { ctx.print_line(&format!("Schedule: {text}")) };
         }
         let millis = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -105,64 +105,4 @@ fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError
     // After a rollback the failed task is not up to date, so the list does not contain it.
     let failed = failed_task(client, &service);
     Ok(ServiceSnapshot { service, tasks, nodes, failed })
-}
-
-/// The task whose failure paused the service's update or rolled it back.
-pub(crate) fn failed_task(client: &Client, service: &Service) -> Option<Task> {
-    if let Some(id) = service.failed_task() {
-        return NameResolver::new(client, false).find_task(id);
-    }
-    service.update_status.as_ref().filter(|update| update.state == "rollback_completed")?;
-    let path = Filters::default().with("service", &service.id).append_to("/tasks").ok()?;
-    let tasks: Vec<Task> = client.get(&path).ok()?;
-    rollback_cause(service, &Vec::from_iter(&tasks)).cloned()
-}
-
-/// The newest of the service's `tasks` that failed with the spec that a completed rollback has
-/// replaced. Docker's status message names that task only until the rollback completes.
-pub(crate) fn rollback_cause<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
-    let update =
-        service.update_status.as_ref().filter(|update| update.state == "rollback_completed")?;
-    let started = parse_micros(update.started_at.as_deref()?);
-    let created = |task: &&Task| parse_micros(&task.created_at);
-    let earlier = tasks.iter().copied().filter(|task| created(task) < started);
-    let replaced = &earlier.clone().max_by_key(created)?.spec;
-    let has_failed = |task: &Task| !task.status.err.is_empty() || task.status.state == "complete";
-    earlier.filter(|task| task.spec == *replaced && has_failed(task)).max_by_key(created)
-}
-
-/// The lines currently on screen.
-#[derive(Debug, Default)]
-pub(crate) struct Screen {
-    drawn: Vec<String>,
-}
-
-impl Screen {
-    /// Redraws in place on a terminal; otherwise prints only new lines.
-    pub(crate) fn draw(&mut self, ctx: &mut Context, lines: &[String]) -> Result<(), CliError> {
-        if lines == self.drawn {
-            return Ok(());
-        }
-        if ctx.is_terminal {
-            if !self.drawn.is_empty() {
-                ctx.write_bytes(format!("\x1b[{}A", self.drawn.len()).as_bytes())?;
-            }
-            for line in lines {
-                ctx.write_bytes(b"\x1b[2K")?;
-                ctx.print_line(line)?;
-            }
-            for _ in lines.len()..self.drawn.len() {
-                ctx.write_bytes(b"\x1b[2K\n")?;
-            }
-            if lines.len() < self.drawn.len() {
-                ctx.write_bytes(format!("\x1b[{}A", self.drawn.len() - lines.len()).as_bytes())?;
-            }
-        } else {
-            for line in lines.iter().filter(|line| !self.drawn.contains(line)) {
-                ctx.print_line(line)?;
-            }
-        }
-        self.drawn = lines.to_vec();
-        ctx.flush()
-    }
 }

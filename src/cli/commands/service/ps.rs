@@ -4,8 +4,7 @@ use super::path;
 use crate::cli::args::service::Ps;
 use crate::cli::client::Client;
 use crate::cli::client::query::{Filters, resolve_node};
-use crate::cli::commands::tasks;
-use crate::cli::commands::tasks::{LISTING, NameResolver};
+use crate::cli::commands::tasks::{self, LISTING, NameResolver};
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::cli::node_warnings::sanitize;
@@ -32,7 +31,8 @@ pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     }
     ctx.flush()?;
     for service @ Service { spec, warnings, .. } in &services {
-        if let Some(text) = super::schedule::describe(service).filter(|_| !list.quiet) {
+        if let Some(text) = crate::cli::output::schedule::describe(service).filter(|_| !list.quiet)
+        {
             ctx.print_error(&format!("Schedule of {}: {text}", spec.name))?;
         }
         for text in warnings {

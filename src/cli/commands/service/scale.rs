@@ -4,6 +4,7 @@ use super::{find, progress, update};
 use crate::base::units::parse_uint;
 use crate::cli::args::service::Scale;
 use crate::cli::client::retry_on_conflict;
+use crate::cli::client::services::send;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 
@@ -55,8 +56,7 @@ fn scale(ctx: &mut Context, name: &str, count: &str) -> Result<String, CliError>
             return Err(plain("scale can only be used with replicated or replicated-job mode"));
         }
     }
-    let warnings =
-        update::send(&ctx.client, &service.id, service.version.index, &service.spec, "")?;
+    let warnings = send(&ctx.client, &service.id, service.version.index, &service.spec, "")?;
     update::warn(ctx, &warnings)?;
     Ok(service.id)
 }

@@ -1,16 +1,15 @@
-//! `service run`, and the descriptions of scheduled jobs.
+//! `service run`.
 
 use std::time::Duration;
 
-use super::{find, progress, update};
-use crate::base::duration::human_duration;
+use super::{find, progress};
 use crate::base::escape;
 use crate::cli::args::service::Run;
 use crate::cli::client::query::Filters;
 use crate::cli::client::retry_on_conflict;
+use crate::cli::client::services::send;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
-use crate::cli::output::age::{now_micros, parse_micros};
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 
@@ -24,7 +23,7 @@ pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
         }
         let counter = &mut service.spec.task_template.force_update;
         *counter = counter.wrapping_add(1);
-        update::send(&ctx.client, &service.id, service.version.index, &service.spec, "")?;
+        send(&ctx.client, &service.id, service.version.index, &service.spec, "")?;
         Ok(service)
     })?;
     ctx.print_line(&args.service)?;
@@ -72,29 +71,4 @@ fn wait_for_result(ctx: &mut Context, id: &str) -> Result<(), CliError> {
             }
         }
     }
-}
-
-/// For example `last run failed, next in 5 hours`. `None` without a schedule.
-pub(in crate::cli) fn summary(service: &Service) -> Option<String> {
-    let runs = service.runs()?;
-    let state = match runs.last_success {
-        _ if runs.running => "run in progress",
-        _ if runs.failed => "last run failed",
-        Some(_) => "last run succeeded",
-        None => "no run yet",
-    };
-    let wait =
-        runs.next.as_deref().and_then(parse_micros).map(|it| (it - now_micros()) / 1_000_000);
-    Some(match wait.map(u64::try_from) {
-        None => state.to_owned(),
-        Some(Ok(seconds)) => format!("{state}, next in {}", human_duration(seconds).to_lowercase()),
-        Some(Err(_)) => format!("{state}, next is due"),
-    })
-}
-
-/// The expression and its time zone, followed by the [`summary`].
-pub(in crate::cli) fn describe(service: &Service) -> Option<String> {
-    let (summary, spec) = (summary(service)?, &service.spec);
-    let zone = if spec.time_zone.is_empty() { "UTC" } else { &spec.time_zone };
-    Some(escape::single_line(&format!("{} ({zone}): {summary}", spec.schedule)).into_owned())
 }

@@ -2,18 +2,18 @@
 
 use super::create::{self, spread};
 use super::flags::{self, set};
-use super::{find, health, image, lists, networks, path, payloads, progress};
+use super::{find, health, lists, networks, payloads, progress};
 use crate::cli::args::service::Rollback;
 use crate::cli::args::update::Update;
 use crate::cli::client::data::check_feature_level;
-use crate::cli::client::{Client, retry_on_conflict};
+use crate::cli::client::retry_on_conflict;
+use crate::cli::client::services::send;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
 use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::cli::node_warnings;
+use crate::cli::{images, node_warnings};
 use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
+use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::task::TaskSpec;
 
 /// Updates a service and, without `--detach`, waits until it converges.
@@ -25,7 +25,7 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
         return super::rollback(&Rollback { detach, quiet, service }, ctx);
     }
     let mut pinned: Option<TaskSpec> = None;
-    let mut lookup = image::Lookup::Done;
+    let mut lookup = images::Lookup::Done;
     let (id, warnings) = retry_on_conflict(|| {
         let service = find(&ctx.client, &args.service)?;
         let mut spec = service.spec;
@@ -54,9 +54,10 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
         if args.image.is_some() {
             let template = &mut spec.task_template;
             if let Some(before) = &pinned {
-                image::copy_pin(template, before);
+                images::copy_pin(template, before);
             } else {
-                lookup = image::pin(ctx, template, !args.shared.no_resolve_image, auth.as_deref())?;
+                lookup =
+                    images::pin(ctx, template, !args.shared.no_resolve_image, auth.as_deref())?;
                 pinned = Some(template.clone());
             }
         }
@@ -71,23 +72,6 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
         return node_warnings::report_service(ctx, &id, true);
     }
     progress::wait(ctx, &id, &args.service, args.shared.quiet)
-}
-
-/// Sends a spec and returns the daemon's warnings. `options` is appended to the query.
-pub(crate) fn send(
-    client: &Client,
-    id: &str,
-    version: u64,
-    spec: &ServiceSpec,
-    options: &str,
-) -> Result<Vec<String>, CliError> {
-    let target = format!("{}/update?version={version}&registryAuthFrom=spec{options}", path(id));
-    let response = client.post(&target, spec)?;
-    if response.trim().is_empty() {
-        return Ok(Vec::new());
-    }
-    let response: ServiceUpdateResponse = json::decode(&response)?;
-    Ok(response.warnings)
 }
 
 /// Prints warnings on standard error.

@@ -1,10 +1,10 @@
 //! `stack config`: prints the loaded project. It needs no daemon.
 
-use super::load::{LoadOptions, load, split_files};
 use crate::cli::args::stack::Config;
 use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::compose::print::{Format, print};
+use crate::cli::deploy::load::{LoadOptions, load, parse_format, split_files};
+use crate::cli::error::CliError;
+use crate::compose::print::print;
 
 pub(super) fn run(args: Config, ctx: &mut Context) -> Result<(), CliError> {
     let format = parse_format(args.format.as_deref())?;
@@ -16,12 +16,4 @@ pub(super) fn run(args: Config, ctx: &mut Context) -> Result<(), CliError> {
         ..LoadOptions::default()
     })?;
     ctx.print(&print(project, format, !args.skip_interpolation))
-}
-
-pub(super) fn parse_format(text: Option<&str>) -> Result<Format, CliError> {
-    match text {
-        None | Some("yaml") => Ok(Format::Yaml),
-        Some("json") => Ok(Format::Json),
-        Some(other) => Err(plain(format!("unknown format {other:?}: use yaml or json"))),
-    }
 }

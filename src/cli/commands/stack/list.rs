@@ -1,12 +1,13 @@
 //! `stack ls`, `stack services` and `stack ps`.
 
-use super::cluster::{self, stack_of};
 use crate::base::collections::BTreeMap;
 use crate::cli::args::service::{Ps as ServicePs, PsArgs};
 use crate::cli::args::stack::{Ls, Ps, Services};
 use crate::cli::client::query::Filters;
 use crate::cli::commands::service;
 use crate::cli::context::Context;
+use crate::cli::deploy::cluster;
+use crate::cli::deploy::spec::stack_of;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::table::natural_cmp;

@@ -1,11 +1,11 @@
 //! `stack logs`.
 
-use super::cluster;
 use crate::base::nearest::nearest;
 use crate::cli::args::service::Logs as ServiceLogs;
 use crate::cli::args::stack::Logs;
 use crate::cli::commands::service;
 use crate::cli::context::Context;
+use crate::cli::deploy::cluster;
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::service::Service;
 

@@ -1,33 +1,10 @@
 //! `stack …`: applications that Compose files describe.
 
-mod addresses;
-mod build;
-mod cluster;
-pub(crate) mod compose;
 mod config;
-mod data_plan;
 mod deploy;
-mod hooks;
-mod images;
 mod list;
-pub mod load;
 mod logs;
-mod networks;
-mod options;
-mod order;
-mod owners;
-mod payloads;
-mod plan;
-pub(super) mod progress;
-mod project_files;
 mod remove;
-mod resources;
-mod restarts;
-mod rollout;
-mod services;
-mod socket;
-mod standbys;
-mod update_state;
 
 use crate::cli::args::stack::StackCommand;
 use crate::cli::context::Context;

@@ -10,24 +10,25 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 pub(super) use self::promote::{promote, promote_after_loss};
-use crate::base::duration::format_duration;
 use crate::base::escape;
 use crate::base::units::{bytes_size, human_size_3};
 use crate::cli::args::standby::{Add, Rm, StandbyCommand};
 use crate::cli::client::data::feature_level;
 use crate::cli::client::query::resolve_node;
+use crate::cli::client::standbys::{PATH, fetch};
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::standby::{
+    duration, explain_exclusions, explain_lease, names, warn_if_no_failover, warn_if_stalled,
+};
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::standby::{Standby, StandbyRequest, StandbySettings};
 use crate::model::protocol::delivery::clean_path;
 use crate::model::standby::{EXCLUSION_LEVEL, Settings};
-use crate::model::volume::{argument, describe, is_bind};
-
-pub(super) const PATH: &str = "/skep/standbys";
+use crate::model::volume::{describe, is_bind};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -163,55 +164,6 @@ fn send_add(client: &Client, request: &StandbyRequest) -> Result<(), CliError> {
     client.post(PATH, request).map(drop)
 }
 
-pub(super) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    standby.excluded.iter().try_for_each(|name| {
-        ctx.print_error(&escape::single_line(&format!(
-            "The standby leaves out {name}: after a promotion, services get what {} has there. To \
-             copy it, run 'skep volume standby add --include {} {}'.",
-            standby.node_name,
-            argument(name),
-            argument(standby.data.first().unwrap_or(&standby.name))
-        )))
-    })
-}
-
-/// Says when automatic failover stops the services, and warns if they delay the failover.
-pub(super) fn explain_lease(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    let Some(delay) = standby.settings.failover_after else { return Ok(()) };
-    // An older leader does not report the times.
-    let time = standby.stop_after.map(|it| format!(" for {}", duration(Some(it))));
-    ctx.print_error(&format!(
-        "Services that use {} stop when their node has had no leader{}.",
-        names(standby),
-        time.unwrap_or_default()
-    ))?;
-    if standby.kill_after.is_none_or(|it| it <= delay) {
-        return Ok(());
-    }
-    ctx.print_error(&format!(
-        "WARNING: a failover takes {} instead of {}, because it waits for the stop grace period. \
-         To avoid that, make the failover delay at least twice that period.",
-        duration(standby.kill_after),
-        duration(Some(delay))
-    ))
-}
-
-pub(super) fn warn_if_no_failover(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    let (data, obstacle) = (names(standby), &standby.failover_obstacle);
-    if obstacle.is_empty() {
-        return Ok(());
-    }
-    ctx.print_error(&format!("WARNING: {data} has no automatic failover, because {obstacle}."))
-}
-
-pub(super) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    if standby.can_copy {
-        return Ok(());
-    }
-    let (data, problem) = (names(standby), escape::single_line(&standby.problem));
-    ctx.print_error(&format!("WARNING: the standby of {data} is not being updated: {problem}"))
-}
-
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let name = normalize(&args.volume);
     if let Some(copy) = detached::find(&ctx.client, &name, args.node.as_deref())? {
@@ -240,13 +192,6 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     ctx.print_line(&name)
 }
 
-pub(super) fn fetch(client: &Client) -> Result<Vec<Standby>, CliError> {
-    client.get(PATH).map_err(|error| match error.is_not_found() {
-        true => plain("this daemon has no standby copies: upgrade skep on its node"),
-        false => error,
-    })
-}
-
 /// Such as `pi3 (current, 12s old)`.
 pub(super) fn summary(standby: &Standby) -> String {
     let age = standby.age.map(|_| format!(", {} old", age(standby))).unwrap_or_default();
@@ -256,10 +201,6 @@ pub(super) fn summary(standby: &Standby) -> String {
 /// The age of the copy, rounded up to seconds. Empty if it is unknown.
 fn age(standby: &Standby) -> String {
     duration(standby.age.map(|it| it.next_multiple_of(1_000_000_000)))
-}
-
-fn duration(nanos: Option<u64>) -> String {
-    nanos.and_then(|it| i64::try_from(it).ok()).map(format_duration).unwrap_or_default()
 }
 
 /// Prints what a command will do, and fails unless the user agrees.
@@ -347,10 +288,6 @@ pub(super) fn normalize(name: &str) -> String {
         if part == ".." { _ = path.pop() } else { path.push(part) }
     }
     clean_path(&path.to_string_lossy())
-}
-
-pub(super) fn names(standby: &Standby) -> String {
-    escape::single_line(&standby.data.join(", ")).to_string()
 }
 
 fn standby_row(standby: &Standby) -> Row {

@@ -3,7 +3,7 @@
 mod node;
 
 use std::fs::File;
-use std::io::{self, BufWriter, Cursor, IsTerminal, Read, Write};
+use std::io::{self, BufWriter, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 
 use super::standby::normalize;
@@ -13,10 +13,10 @@ use crate::cli::args::volume::{Export, Import};
 use crate::cli::client::{Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, error_line, plain};
+use crate::cli::export_stream::ExportStream;
 use crate::cli::output::atomic_file::AtomicFile;
 use crate::cli::output::progress_bar::ProgressBar;
-use crate::model::engine::stream::{FRAME_HEADER, StdStream};
-use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
+use crate::model::engine::volume::EXPORT_SIZE_HEADER;
 use crate::model::volume::describe;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -46,13 +46,9 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
     let response = target.client.stream("GET", &request, Payload::None);
     let response = response.map_err(|error| target.explain(error))?;
     let size = response.headers.get(EXPORT_SIZE_HEADER);
-    let mut stream = ExportStream {
-        body: response.body,
-        frame: Cursor::default(),
-        received: 0,
-        estimate: size.and_then(|size| size.to_str().ok()?.parse().ok()),
-        bar: ProgressBar::new("Exporting", None).quiet(args.quiet),
-    };
+    let estimate = size.and_then(|size| size.to_str().ok()?.parse().ok());
+    let bar = ProgressBar::new("Exporting", None).quiet(args.quiet);
+    let mut stream = ExportStream::new(response.body, estimate, bar);
     let output = file.as_ref().map_or(&stdout, AtomicFile::file);
     let copied = copy(&mut stream, output);
     stream.bar.clear();
@@ -65,18 +61,6 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
     error_line(&format!("Exported {size} from volume {name} on {}", target.hostname))
 }
 
-/// Copies a small file or directory from the CLI's own node to the same path on another node. Tasks
-/// that mount it there see the new version after a restart.
-pub(super) fn copy_path(ctx: &mut Context, path: &str, to_node_id: &str) -> Result<(), CliError> {
-    let route = format!("/skep/volumes/{}/archive", encode(path));
-    let body = ctx.client.stream("GET", &format!("{route}?noPause=true"), Payload::None)?.body;
-    let bar = ProgressBar::new("Copying", None).quiet(true);
-    let mut reader =
-        ExportStream { body, frame: Cursor::default(), received: 0, estimate: None, bar };
-    let payload = Payload::Tar { reader: &mut reader, source_name: path };
-    ctx.client.on_node(to_node_id).stream("PUT", &format!("{route}?update=true"), payload).map(drop)
-}
-
 fn copy(stream: &mut dyn Read, output: &File) -> Result<(), String> {
     let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
     let copied = copy_backup(stream, &mut output).map_err(|error| match error {
@@ -84,64 +68,6 @@ fn copy(stream: &mut dyn Read, output: &File) -> Result<(), String> {
         error => error.full_text(),
     });
     copied.and(output.flush().map_err(|error| format!("cannot write the archive: {error}")))
-}
-
-/// The archive in the daemon's multiplexed stream. Yields only complete frames, so it always ends
-/// after a whole tar block.
-struct ExportStream<R> {
-    body: R,
-    frame: Cursor<Vec<u8>>,
-    received: u64,
-    estimate: Option<u64>,
-    bar: ProgressBar,
-}
-
-impl<R: Read> ExportStream<R> {
-    /// `None` at the end of the response.
-    fn read_frame(&mut self) -> io::Result<Option<(StdStream, Vec<u8>)>> {
-        let mut header = [0; FRAME_HEADER];
-        let count = self.body.read(&mut header)?;
-        if count == 0 {
-            return Ok(None);
-        }
-        self.body.read_exact(&mut header[count..])?;
-        let (stream, length) = StdStream::parse(header).map_err(io::Error::other)?;
-        if length > EXPORT_FRAME_BYTES_MAX {
-            return Err(io::Error::other("a frame is too large"));
-        }
-        let mut payload = vec![0; length as usize];
-        self.body.read_exact(&mut payload)?;
-        Ok(Some((stream, payload)))
-    }
-}
-
-impl<R: Read> Read for ExportStream<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let count = self.frame.read(buffer)?;
-            if count > 0 || buffer.is_empty() {
-                return Ok(count);
-            }
-            let frame = self.read_frame().map_err(|error| {
-                io::Error::other(format!("lost the connection to the volume's node: {error}"))
-            })?;
-            match frame {
-                None => return Ok(0),
-                Some((StdStream::Stdout, data)) => {
-                    self.received += data.len() as u64;
-                    self.frame = Cursor::new(data);
-                    self.bar.set(self.received, self.estimate.map(|it| it.max(self.received)));
-                }
-                Some((StdStream::SystemError, text)) => {
-                    return Err(io::Error::other(String::from_utf8_lossy(&text).into_owned()));
-                }
-                Some((StdStream::Stderr | StdStream::Stdin, text)) => {
-                    self.bar.clear();
-                    error_line(&String::from_utf8_lossy(&text)).map_err(io::Error::other)?;
-                }
-            }
-        }
-    }
 }
 
 pub(super) fn import(args: &Import, ctx: &mut Context) -> Result<(), CliError> {

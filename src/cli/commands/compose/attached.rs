@@ -1,0 +1,305 @@
+//! `compose up` without `--detach`: watches the containers from before the first write until they
+//! have exited, one of them aborts the command, or the user interrupts it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::follower::{Follower, Outage, State, Style};
+use super::logs;
+use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::cli::args::compose::Up;
+use crate::cli::attach::signals::{self, INTERRUPTED};
+use crate::cli::client::Client;
+use crate::cli::context::Context;
+use crate::cli::deploy::apply::stop;
+use crate::cli::deploy::options::DeployOptions;
+use crate::cli::deploy::select::{full_names, position};
+use crate::cli::deploy::spec::{dependencies, key_of};
+use crate::cli::deploy::wait::progress::describe;
+use crate::cli::deploy::wait::replicas::{self, exit_code, is_running};
+use crate::cli::deploy::wait::snapshot::has_ended;
+use crate::cli::deploy::{cluster, deploy_observed};
+use crate::cli::error::{CliError, exit_with, plain, report};
+use crate::cli::output::age::parse_micros;
+use crate::compose::node::Value;
+use crate::compose::project::Project;
+use crate::compose::stack::Stack;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The command ends after this many polls without a task. A successor may appear one poll late.
+const IDLE_POLLS: u32 = 3;
+
+/// How long a failing service is retried while only its dependencies run, which may be starting.
+const RETRY_PERIOD: Duration = Duration::from_secs(15);
+
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// Whether the exit of one container can stop the others.
+pub(super) const fn aborts(args: &Up) -> bool {
+    args.abort_on_container_exit || args.abort_on_container_failure || args.exit_code_from.is_some()
+}
+
+pub(super) struct Attached<'a> {
+    args: &'a Up,
+    project: String,
+    /// The full names of the services whose exits count, and which stop with the command.
+    names: Vec<String>,
+    /// Those of the services whose logs are printed.
+    logged: Vec<String>,
+    /// Those of the services that restart only because the file has no restart policy for them.
+    retried: Vec<String>,
+    follower: Follower,
+    /// The tasks from before the deploy. `None` before the first poll.
+    earlier: Option<BTreeSet<String>>,
+    /// The tasks whose end has been handled.
+    ended: BTreeSet<String>,
+    /// The last reported error of each waiting task.
+    errors: BTreeMap<String, String>,
+    /// The retried services whose last exit was a failure.
+    failing: BTreeSet<String>,
+    first_failure: Option<Instant>,
+    /// The status of the container whose exit stops the others.
+    abort_status: Option<u8>,
+    /// The first status of the service of `--exit-code-from`.
+    selected_status: Option<u8>,
+    has_rejected_task: bool,
+    /// The output of a task that has ended is not completely printed.
+    is_printing: bool,
+}
+
+impl<'a> Attached<'a> {
+    pub(super) fn new(
+        args: &'a Up,
+        project: &Project,
+        stack: &Stack,
+        options: &DeployOptions,
+    ) -> Result<Self, CliError> {
+        args.attach
+            .iter()
+            .chain(&args.no_attach)
+            .try_for_each(|it| position(stack, it).map(drop))?;
+        let mut names =
+            full_names(stack, if args.attach_dependencies { &[] } else { &args.services });
+        names.retain(|it| !options.skipped.contains(it));
+        let (mut logged, mut retried) = (Vec::new(), Vec::new());
+        for ((key, file), service) in project.root.entries_at("services").zip(&stack.services) {
+            let (name, key) = (&service.spec.name, key.to_owned());
+            let is_hidden = file.get("attach").is_some_and(|it| it.value == Value::Bool(false));
+            let by_default = args.attach.is_empty() && names.contains(name) && !is_hidden;
+            if (by_default || args.attach.contains(&key)) && !args.no_attach.contains(&key) {
+                logged.push(name.clone());
+            }
+            let policy = file.get("restart").or_else(|| file.get("deploy")?.get("restart_policy"));
+            if policy.is_none()
+                && service.spec.task_template.restart_policy.iter().any(|it| it.condition != "none")
+            {
+                retried.push(name.clone());
+            }
+        }
+        let specs = stack.services.iter().map(|it| &it.spec).filter(|it| logged.contains(&it.name));
+        let width = (!args.no_log_prefix).then(|| logs::prefix_width(specs));
+        let style = Style { width, timestamps: args.timestamps, merges_streams: false };
+        Ok(Self {
+            args,
+            project: stack.name.clone(),
+            names,
+            logged,
+            retried,
+            follower: Follower::new(style, None),
+            earlier: None,
+            ended: BTreeSet::new(),
+            errors: BTreeMap::new(),
+            failing: BTreeSet::new(),
+            first_failure: None,
+            abort_status: None,
+            selected_status: None,
+            has_rejected_task: false,
+            is_printing: false,
+        })
+    }
+
+    pub(super) fn run(
+        mut self,
+        ctx: &mut Context,
+        mut stack: Stack,
+        options: &DeployOptions,
+    ) -> Result<(), CliError> {
+        if aborts(self.args) {
+            self.disable_retries(&ctx.client, &mut stack)?;
+        }
+        let deployed = deploy_observed(ctx, stack, options, &mut |ctx| {
+            self.poll(ctx)?;
+            Ok(self.early_status().is_none())
+        });
+        if deployed.is_err() && self.earlier.is_none() {
+            return deployed;
+        }
+        let (mut idle_polls, mut outage) = (0, Outage::default());
+        while deployed.is_ok() && idle_polls < IDLE_POLLS && self.early_status().is_none() {
+            let is_active = outage.tolerate(self.poll(ctx))?.unwrap_or(true);
+            idle_polls = if is_active { 0 } else { idle_polls + 1 };
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let (status, failing) = (self.early_status(), Vec::from_iter(self.failing.clone()));
+        if status.is_some() || (deployed.is_ok() && !failing.is_empty()) {
+            let services = list(&ctx.client, &self.project, &self.names)?;
+            stop::stop(ctx, &self.project, services.iter().collect(), self.args.timeout)?;
+        }
+        self.retried.clear();
+        self.poll(ctx)?;
+        while self.is_printing {
+            std::thread::sleep(POLL_INTERVAL / 4);
+            self.poll(ctx)?;
+        }
+        match (status, &self.args.exit_code_from, self.selected_status) {
+            _ if IS_INTERRUPTED.load(Ordering::Relaxed) => exit_with(INTERRUPTED),
+            (Some(status), None, _) | (_, _, Some(status)) if status != 0 => exit_with(status),
+            _ if deployed.is_err() => deployed,
+            _ if self.has_rejected_task => Err(plain("a container could not be started")),
+            (_, Some(key), None) => Err(plain(format!("service {key} has ended without a status"))),
+            (None, ..) if !failing.is_empty() => {
+                Err(plain(format!("only failing services remained: {}", failing.join(", "))))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn early_status(&self) -> Option<u8> {
+        self.abort_status.or(IS_INTERRUPTED.load(Ordering::Relaxed).then_some(INTERRUPTED))
+    }
+
+    /// Keeps a failed program from running again before this command has stopped it. A running
+    /// service keeps its policy, because a change would restart it.
+    fn disable_retries(&mut self, client: &Client, stack: &mut Stack) -> Result<(), CliError> {
+        let (state, retried) =
+            (State::fetch(client, &self.project)?, std::mem::take(&mut self.retried));
+        for spec in stack.services.iter_mut().map(|it| &mut it.spec) {
+            let mut running = state.tasks.iter().filter(|it| is_running(it));
+            let current = running.find_map(|task| {
+                state.service_of(task).filter(|service| service.spec.name == spec.name)
+            });
+            let policy = current.and_then(|it| it.spec.task_template.restart_policy.as_ref());
+            if retried.contains(&spec.name) && policy.is_none_or(|it| it.condition == "none") {
+                "none".clone_into(
+                    &mut spec.task_template.restart_policy.get_or_insert_default().condition,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// A second interrupt kills the containers.
+    fn handle_interrupts(&self, client: &Client) -> Result<(), CliError> {
+        let (client, project, names) = (client.clone(), self.project.clone(), self.names.clone());
+        signals::on_interrupt(Box::new(move |_, count| {
+            IS_INTERRUPTED.store(true, Ordering::Relaxed);
+            if count > 1 {
+                for service in list(&client, &project, &names).unwrap_or_default() {
+                    report(stop::stop_containers(&client, &project, &service, 0));
+                }
+            }
+        }))
+    }
+
+    /// Reports the tasks that wait or have ended. Returns whether any is active, apart from retries.
+    fn poll(&mut self, ctx: &mut Context) -> Result<bool, CliError> {
+        let mut state = State::fetch(&ctx.client, &self.project)?;
+        if self.earlier.is_none() {
+            self.handle_interrupts(&ctx.client)?;
+            self.earlier = Some(state.tasks.iter().map(|it| it.id.clone()).collect());
+            self.ended
+                .extend(state.tasks.iter().filter(|it| has_ended(it)).map(|it| it.id.clone()));
+        }
+        self.ended.retain(|id| state.tasks.iter().any(|task| task.id == *id));
+        let mut tasks: Vec<_> =
+            state.tasks.iter().filter(|it| !self.ended.contains(&it.id)).collect();
+        tasks.sort_by_key(|it| parse_micros(&it.status.timestamp));
+        for task in tasks {
+            let Some(service) =
+                state.service_of(task).filter(|it| self.names.contains(&it.spec.name))
+            else {
+                continue;
+            };
+            let (error, has_run) =
+                (&task.status.err, is_running(task) || exit_code(task).is_some());
+            if !has_run && !error.is_empty() && self.errors.get(&task.id) != Some(error) {
+                self.errors.insert(task.id.clone(), error.clone());
+                ctx.print_error(&describe(task, service))?;
+            }
+            if has_ended(task) {
+                self.handle_exit(ctx, task, service)?;
+            }
+        }
+        let is_active = |service: &Service| {
+            let is_retry =
+                |state| state == "restarting" && self.failing.contains(&service.spec.name);
+            replicas::of(service, &state.tasks)
+                .iter()
+                .any(|it| it.state != "exited" && !is_retry(it.state))
+        };
+        let is_recent = self.first_failure.is_some_and(|it| it.elapsed() < RETRY_PERIOD);
+        let failing =
+            state.services.iter().filter(|it| is_recent && self.failing.contains(&it.spec.name));
+        let needed: Vec<_> =
+            failing.flat_map(|it| dependencies(&it.spec)).map(|it| it.service).collect();
+        let counts =
+            |it: &&Service| self.names.contains(&it.spec.name) || needed.contains(&it.spec.name);
+        let is_active = state.services.iter().filter(counts).any(is_active);
+        state.services.retain(|it| self.logged.contains(&it.spec.name));
+        self.is_printing = self.follower.poll(&ctx.client, &state)?;
+        Ok(is_active)
+    }
+
+    fn handle_exit(
+        &mut self,
+        ctx: &mut Context,
+        task: &Task,
+        service: &Service,
+    ) -> Result<(), CliError> {
+        self.ended.insert(task.id.clone());
+        self.errors.remove(&task.id);
+        let (name, key, state) = (&service.spec.name, key_of(&service.spec), &*task.status.state);
+        let (status, args) = (exit_code(task).unwrap_or(1), self.args);
+        self.has_rejected_task |=
+            matches!(state, "rejected" | "failed") && exit_code(task).is_none();
+        if !matches!(state, "rejected" | "failed") {
+            self.failing.remove(name);
+        } else if self.retried.contains(name) && self.failing.insert(name.clone()) {
+            self.first_failure.get_or_insert_with(Instant::now);
+            ctx.print_error(&format!(
+                "Service {key} has failed, and is retried while other services run. To prevent \
+                 that, set restart: \"no\"."
+            ))?;
+        }
+        // The deploy itself shuts down the tasks that it replaces.
+        let is_earlier = self.earlier.iter().any(|it| it.contains(&task.id));
+        if state == "shutdown" && self.abort_status.is_none() && is_earlier {
+            return Ok(());
+        }
+        if args.exit_code_from.as_deref() == Some(key) {
+            self.selected_status.get_or_insert(status);
+        }
+        // Other services wait for a job to complete.
+        let is_expected = task.job_iteration.is_some() && self.selected_status.is_none();
+        let on_any_exit = args.abort_on_container_exit
+            || (args.exit_code_from.is_some() && !args.abort_on_container_failure);
+        let aborts = if status == 0 {
+            on_any_exit && !is_expected
+        } else {
+            on_any_exit || args.abort_on_container_failure
+        };
+        if aborts {
+            self.abort_status.get_or_insert(status);
+        }
+        Ok(())
+    }
+}
+
+fn list(client: &Client, project: &str, names: &[String]) -> Result<Vec<Service>, CliError> {
+    let mut services: Vec<Service> = cluster::list(client, "/services", project)?;
+    services.retain(|it| names.contains(&it.spec.name));
+    Ok(services)
+}

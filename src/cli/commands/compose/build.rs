@@ -1,0 +1,38 @@
+//! `compose build`.
+
+use crate::cli::args::compose::Build;
+use crate::cli::context::Context;
+use crate::cli::deploy::build;
+use crate::cli::deploy::load::LoadOptions;
+use crate::cli::deploy::options::{BuildPolicy, DeployOptions};
+use crate::cli::deploy::select::{full_names, load_stack, others};
+use crate::cli::error::CliError;
+use crate::compose::stack::Stack;
+
+/// Chooses whether the builder prints its progress, and whether it may use standard output.
+pub(super) fn set_output(stack: &mut Stack, quiet: bool, uses_stdout: bool) {
+    for build in stack.services.iter_mut().flat_map(|it| &mut it.build) {
+        build.flags.extend(quiet.then(|| "--quiet".to_owned()));
+        build.uses_stdout = uses_stdout && !quiet;
+    }
+}
+
+pub(super) fn run(args: &Build, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
+    let (_, mut stack) = load_stack(files, &args.services)?;
+    let skipped = others(&stack, full_names(&stack, &args.services), args.with_dependencies);
+    if stack.services.iter().all(|it| it.build.is_none() || skipped.contains(&it.spec.name)) {
+        return ctx.print_error("WARNING: no selected service has a build section");
+    }
+    let switches = [(args.no_cache, "--no-cache"), (args.pull, "--pull")];
+    set_output(&mut stack, args.quiet, true);
+    for build in stack.services.iter_mut().flat_map(|it| &mut it.build) {
+        build.flags.extend(switches.iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+        build.flags.extend(args.ssh.iter().map(|it| format!("--ssh={it}")));
+        build.flags.extend(args.build_arg.iter().map(|it| format!("--build-arg={it}")));
+    }
+    build::run(
+        ctx,
+        &mut stack,
+        &DeployOptions { build: BuildPolicy::Always, skipped, ..<_>::default() },
+    )
+}

@@ -1,0 +1,103 @@
+//! `compose checkout`. It checks all files before it writes the first.
+
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
+use std::path::{Path, PathBuf};
+
+use crate::base::{base64, escape};
+use crate::cli::args::compose::Checkout;
+use crate::cli::context::Context;
+use crate::cli::deploy::apply::project_files;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::atomic_file::AtomicFile;
+use crate::compose::translate::clean;
+use crate::model::engine::project::ProjectFiles;
+use crate::model::volume::argument;
+
+/// The subfolder for files from outside the project directory. The command writes nowhere else.
+const OUTSIDE: &str = "outside";
+
+pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
+    if args.project.is_empty() {
+        return Err(plain("name a project: see 'skep compose ls'"));
+    }
+    let route = project_files::path(&args.project);
+    let project: ProjectFiles = ctx.client.get(&route)?;
+    if args.forget {
+        ctx.client.post(&route, &ProjectFiles::default())?;
+        return ctx.print_line(&args.project);
+    }
+    let folder = args.output.as_ref().unwrap_or(&project.directory);
+    let folder = clean(&std::path::absolute(folder).map_err(failed(Path::new(folder)))?);
+    let (mut missing, mut notes) = (Vec::new(), Vec::new());
+    for file in &project.files {
+        let original = clean(&Path::new("/").join(&file.path));
+        let bytes =
+            base64::decode(&file.data).ok_or_else(|| plain("the stored files are damaged"))?;
+        let path = match original.strip_prefix(&project.directory) {
+            Ok(inside) => folder.join(inside),
+            Err(_) if fs::read(&original).is_ok_and(|it| it == bytes) => continue,
+            Err(_) => {
+                let path = folder.join(OUTSIDE).join(original.iter().skip(1).collect::<PathBuf>());
+                notes.push(format!(
+                    "WARNING: move {path:?} to {original:?}, where the project reads it."
+                ));
+                path
+            }
+        };
+        match fs::read(&path) {
+            Ok(found) if found == bytes => {}
+            Ok(_) if !args.force => {
+                return Err(plain(format!(
+                    "{path:?} differs from the managers' copy, so nothing was written: add --force \
+                     to replace it, or name another folder with --output"
+                )));
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(failed(&path)(error));
+            }
+            _ => missing.push((path, bytes, file.is_executable)),
+        }
+    }
+    for (path, bytes, is_executable) in missing {
+        write(&path, &bytes, is_executable)?;
+        ctx.print_line(&escape::single_line(&format!("Wrote {}", path.display())))?;
+    }
+    let options = String::from_iter(project.options.iter().map(|it| argument(it) + " "));
+    notes.push(format!(
+        "The project was deployed with 'skep compose {options}up' in {}.",
+        project.directory
+    ));
+    if folder != Path::new(&project.directory) {
+        notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());
+    }
+    notes.iter().try_for_each(|it| ctx.print_error(&escape::single_line(it)))
+}
+
+/// Only the owner can read the file, because it may hold passwords.
+fn write(path: &Path, bytes: &[u8], is_executable: bool) -> Result<(), CliError> {
+    let (user, group) = create_parent(path).map_err(failed(path))?.unzip();
+    let target = AtomicFile::create(&path.to_string_lossy())?;
+    let mode = fs::Permissions::from_mode(if is_executable { 0o700 } else { 0o600 });
+    (target.file().write_all(bytes))
+        .and_then(|()| fchown(target.file(), user, group))
+        .and_then(|()| target.file().set_permissions(mode))
+        .map_err(failed(path))?;
+    target.commit()
+}
+
+/// For root, returns the owner of the nearest existing directory, who also gets the new ones.
+fn create_parent(path: &Path) -> io::Result<Option<(u32, u32)>> {
+    let parent = path.parent().unwrap_or(path);
+    if let Ok(found) = parent.metadata() {
+        return Ok(nix::unistd::geteuid().is_root().then(|| (found.uid(), found.gid())));
+    }
+    let owner = create_parent(parent)?;
+    fs::create_dir(parent)?;
+    lchown(parent, owner.map(|it| it.0), owner.map(|it| it.1)).map(|()| owner)
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> CliError {
+    |source| CliError::File { path: path.display().to_string(), source }
+}

@@ -1,0 +1,93 @@
+//! `compose down`.
+
+use std::time::{Duration, Instant};
+
+use crate::base::collections::BTreeSet;
+use crate::cli::args::compose::Down;
+use crate::cli::client::encode;
+use crate::cli::context::Context;
+use crate::cli::deploy::apply::{project_files, stop, volumes};
+use crate::cli::deploy::deployed::Deployed;
+use crate::cli::deploy::removal::list_removals;
+use crate::cli::deploy::spec::key_of;
+use crate::cli::deploy::wait::wait_until_stopped;
+use crate::cli::error::{CliError, plain};
+use crate::compose::project::is_enabled;
+use crate::compose::stack::LABEL_IMAGE;
+use crate::compose::translate::default_image;
+
+/// How long the node may take to delete the removed containers of an image.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    let images = images(project, args.rmi.as_deref())?;
+    let remove_orphans = args.remove_orphans
+        || project.file.iter().any(|it| is_enabled(&it.environment, "COMPOSE_REMOVE_ORPHANS"));
+    let mut removed = Vec::new();
+    for service in &project.services {
+        let key = key_of(&service.spec);
+        let is_inactive = project.file.iter().any(|it| it.inactive.contains_key(key));
+        let is_orphan = !is_inactive
+            && project
+                .file
+                .iter()
+                .any(|file| file.root.entries_at("services").all(|entry| entry.0 != key));
+        if project.selects(key) || (is_orphan && remove_orphans) {
+            removed.push(service);
+        } else if project.keys.is_empty() {
+            let flag = if is_inactive { "--profile" } else { "--remove-orphans" };
+            ctx.print_line(&format!("Keeping service {}: {flag} removes it", service.spec.name))?;
+        }
+    }
+    stop::remove(ctx, &project.name, &removed, args.timeout)?;
+    // An interrupted command may have removed services whose containers still run.
+    wait_until_stopped(ctx, &project.name, |id| project.services.iter().all(|it| it.id != id))?;
+    let objects = list_removals(&ctx.client, &project.name)?;
+    objects.iter().filter(|it| it.kind != "service").try_for_each(|it| it.apply_if_unused(ctx))?;
+    if args.volumes {
+        volumes::remove(ctx, project, &removed)?;
+    }
+    if args.volumes && removed.len() == project.services.len() {
+        project_files::store(&project.name, &<_>::default(), ctx)?;
+    }
+    images.iter().try_for_each(|name| remove_image(ctx, name))
+}
+
+/// The images that `--rmi` selects.
+fn images(project: &Deployed, kind: Option<&str>) -> Result<BTreeSet<String>, CliError> {
+    let is_all = match kind {
+        None => return Ok(BTreeSet::new()),
+        Some(kind @ ("all" | "local")) => kind == "all",
+        Some(other) => return Err(plain(format!("invalid --rmi {other:?}: use all or local"))),
+    };
+    let in_file = project.file.iter().flat_map(|it| it.root.entries_at("services"));
+    let in_file = in_file.filter(|it| project.selects(it.0)).map(|it| (it.0, it.1.str_at("image")));
+    let deployed = project
+        .selected()
+        .into_iter()
+        .map(|it| (key_of(&it.spec), it.spec.labels.get(LABEL_IMAGE).map(String::as_str)));
+    let select = |(key, image): (&str, Option<&str>)| {
+        let built = default_image(&project.name, key);
+        Some(image.unwrap_or(&built).to_owned()).filter(|it| is_all || *it == built)
+    };
+    Ok(in_file.chain(deployed).filter_map(select).collect())
+}
+
+/// As in Compose, an image that is still in use is no error.
+fn remove_image(ctx: &mut Context, name: &str) -> Result<(), CliError> {
+    let start = Instant::now();
+    loop {
+        match ctx.client.delete(&format!("/images/{}", encode(name))) {
+            Ok(_) => return ctx.print_line(&format!("Removing image {name}")),
+            Err(CliError::Daemon { status: 409, message, .. })
+                if start.elapsed() > CLEANUP_TIMEOUT =>
+            {
+                return ctx.print_line(&format!("Keeping image {name}: {message}"));
+            }
+            Err(CliError::Daemon { status: 409, .. }) => std::thread::sleep(POLL_INTERVAL),
+            Err(error) if error.is_not_found() => return Ok(()),
+            Err(error) => return Err(error),
+        }
+    }
+}

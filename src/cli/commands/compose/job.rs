@@ -1,0 +1,154 @@
+//! Derives the job of `compose run` from a service of the file and the flags.
+
+use serde_json::json;
+
+use super::container::uses_tty;
+use crate::cli::args::compose::Run;
+use crate::cli::client::Client;
+use crate::cli::deploy::one_off::definition::{
+    make_one_off, mark_binds_local, share_volumes, translate,
+};
+use crate::cli::deploy::spec::{container, is_unnamed, mounts};
+use crate::cli::error::{CliError, plain};
+use crate::cli::input::environment;
+use crate::cli::parse::{port, words};
+use crate::compose::project::Project;
+use crate::compose::stack::{Service, Stack};
+use crate::compose::translate::{capability, escape_templates};
+use crate::model::compose_labels::{CONTAINER_NAME, SERVICE};
+use crate::model::engine::container_spec::{ContainerSpec, HealthConfig};
+use crate::model::engine::service::{PortConfig, ServiceSpec};
+use crate::model::engine::task::{RestartPolicy, Task};
+use crate::model::service::sharing::SHAREABLE;
+
+/// The job `name` with the settings of `service`. `replica` is a task of that service, if it has one.
+pub(super) fn derive(
+    service: &Service,
+    name: &str,
+    replica: Option<&Task>,
+    project: &Project,
+    args: &Run,
+) -> Result<Service, CliError> {
+    let mut job = service.clone();
+    share_volumes(&mut job, replica);
+    let spec = &mut job.spec;
+    name.clone_into(&mut spec.name);
+    make_one_off(spec, args.rm);
+    (spec.schedule, spec.time_zone) = Default::default();
+    leave_to_service(spec);
+    let container_name = container(spec).labels.remove(CONTAINER_NAME);
+    let key = spec.labels.get(SERVICE);
+    let is_kept = |alias: &String| {
+        args.use_aliases && (Some(alias) != container_name.as_ref() || Some(alias) == key)
+    };
+    let template = &mut spec.task_template;
+    template.restart_policy =
+        Some(RestartPolicy { condition: "none".to_owned(), ..<_>::default() });
+    template.networks.iter_mut().for_each(|it| it.aliases.retain(is_kept));
+    let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
+    ports.retain(|_| args.service_ports);
+    for text in &args.publish {
+        let parsed = port::parse(text)
+            .map_err(|error| plain(format!("invalid --publish {text:?}: {error}")))?;
+        ports.extend(parsed.into_iter().map(|it| PortConfig { source: "client".to_owned(), ..it }));
+    }
+    apply_flags(container(spec), project, args)?;
+    Ok(job)
+}
+
+fn apply_flags(
+    container: &mut ContainerSpec,
+    project: &Project,
+    args: &Run,
+) -> Result<(), CliError> {
+    container.tty = if args.detach { container.tty } else { uses_tty(&args.process) };
+    container.open_stdin = args.process.interactive != Some(false);
+    container.healthcheck = Some(HealthConfig { test: vec!["NONE".to_owned()], ..<_>::default() });
+    args.process.user.iter().for_each(|user| container.user.clone_from(user));
+    args.process.workdir.iter().for_each(|path| container.dir.clone_from(path));
+    for label in &args.label {
+        let (key, value) = label.split_once('=').unwrap_or((label, ""));
+        container.labels.insert(key.to_owned(), value.to_owned());
+    }
+    container.labels.extend(args.name.clone().map(|name| (CONTAINER_NAME.to_owned(), name)));
+    let [added, dropped] = [&args.cap_add, &args.cap_drop]
+        .map(|names| Vec::from_iter(names.iter().map(|it| capability(it))));
+    container.capability_add.retain(|it| !dropped.contains(it));
+    container.capability_drop.retain(|it| !added.contains(it));
+    container.capability_add.extend(added);
+    container.capability_drop.extend(dropped);
+    for variable in environment::merge(&args.env_from_file, &args.process.env)? {
+        let inherited = || Some((variable.as_str(), project.environment.get(&variable)?.as_str()));
+        let Some((name, value)) = variable.split_once('=').or_else(inherited) else { continue };
+        container.env.retain(|it| it.split('=').next() != Some(name));
+        container.env.push(format!("{name}={}", escape_templates(value)));
+    }
+    Ok(())
+}
+
+/// Applies `--entrypoint` and the command.
+pub(super) fn set_command(
+    job: &mut Service,
+    project: &Project,
+    args: &Run,
+) -> Result<(), CliError> {
+    let (container, command) = (container(&mut job.spec), args.words[1..].to_vec());
+    let in_file =
+        project.root.get("services").and_then(|it| it.get(&args.words[0])?.get("entrypoint"));
+    let mut is_cleared = in_file
+        .is_some_and(|entrypoint| entrypoint.items().iter().all(|word| word.as_str() == Some("")));
+    if let Some(text) = &args.entrypoint {
+        container.command =
+            words::parse(text).map_err(|error| plain(format!("invalid --entrypoint: {error}")))?;
+        is_cleared = container.command.is_empty();
+    } else if command.is_empty() {
+        return Ok(());
+    }
+    match (is_cleared, command.is_empty()) {
+        (true, true) => return Err(plain("an empty --entrypoint needs a command")),
+        // A spec cannot clear the image's entrypoint, but the command can replace it.
+        (true, false) => (container.command, container.args) = (command, Vec::new()),
+        (false, _) => container.args = command,
+    }
+    Ok(())
+}
+
+/// Applies `--volume`. The name of a volume in the file means the project's volume.
+pub(super) fn add_mounts(
+    job: &mut Service,
+    texts: &[String],
+    (project, stack): (&Project, &Stack),
+    client: &Client,
+) -> Result<(), CliError> {
+    let service = json!({ "image": "none", "network_mode": "none", "volumes": texts });
+    let mut flags = translate(&stack.name, service, json!({}))?.services.remove(0);
+    mark_binds_local(client, &mut flags);
+    job.shared_binds &= flags.local_paths.is_empty();
+    job.local_paths.append(&mut flags.local_paths);
+    for mut mount in mounts(&flags.spec).to_vec() {
+        let in_file =
+            project.root.get("volumes").and_then(|it| it.get(&mount.source)?.str_at("name"));
+        if is_unnamed(&mount, &flags.spec.name) {
+            mount.source.clear();
+        } else if let Some(name) = in_file {
+            let mut others = stack.services.iter().flat_map(|it| mounts(&it.spec));
+            let options =
+                others.find(|it| it.source == name).and_then(|it| it.volume_options.clone());
+            (mount.source, mount.volume_options) = (name.to_owned(), options);
+            mount.volume_options.iter_mut().for_each(|it| it.subpath.clear());
+        }
+        let mounts = &mut container(&mut job.spec).mounts;
+        mounts.retain(|it| it.target != mount.target);
+        mounts.push(mount);
+    }
+    Ok(())
+}
+
+/// Removes what only the service's own task can have: its addresses, and the namespaces that it owns.
+fn leave_to_service(spec: &mut ServiceSpec) {
+    spec.task_template.networks.iter_mut().for_each(|it| it.ipv4_address.clear());
+    let container = container(spec);
+    container.kill_switch = false;
+    let modes = [&mut container.network_mode, &mut container.pid_mode, &mut container.ipc_mode];
+    modes.into_iter().filter(|it| *it == SHAREABLE).for_each(String::clear);
+}

@@ -1,0 +1,155 @@
+//! `compose start` and `restart`. They keep the definitions that the cluster has.
+
+use std::path::PathBuf;
+
+use crate::base::collections::BTreeSet;
+use crate::cli::args::compose::{Restart, Start};
+use crate::cli::context::Context;
+use crate::cli::deploy::apply::rollout::Rollout;
+use crate::cli::deploy::apply::{files, stop};
+use crate::cli::deploy::deployed::Deployed;
+use crate::cli::deploy::load;
+use crate::cli::deploy::options::{DeployOptions, Goal};
+use crate::cli::deploy::plan::services::ServicePlan;
+use crate::cli::deploy::plan::{Plan, data, order, restarts};
+use crate::cli::deploy::select::closure;
+use crate::cli::deploy::spec::{dependencies, key_of};
+use crate::cli::deploy::wait::snapshot::Snapshot;
+use crate::cli::error::{CliError, plain};
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::Defaults;
+use crate::model::engine::service::Service;
+use crate::model::local_data::DataLabels;
+
+pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    let names = closure(existing(project)?, &|name| {
+        let service = project.services.iter().filter(|it| it.spec.name == name);
+        service.flat_map(|it| dependencies(&it.spec)).map(|it| it.service).collect()
+    });
+    let goal = if args.wait { Goal::Healthy } else { Goal::Started };
+    startable(project, &names)?;
+    let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
+    roll_out(ctx, project, &names, DeployOptions { goal, timeout, ..<_>::default() })
+}
+
+pub(super) fn restart(
+    args: &Restart,
+    project: &Deployed,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    if project.keys.is_empty() && project.selected().is_empty() && !project.services.is_empty() {
+        return ctx.print_error(&format!("No service to restart in project: {}", project.name));
+    }
+    let names = closure(existing(project)?, &|name| {
+        let follows = |service: &&Service| {
+            !args.no_deps
+                && dependencies(&service.spec).iter().any(|it| it.restart && it.service == name)
+        };
+        project.services.iter().filter(follows).map(|it| it.spec.name.clone()).collect()
+    });
+    let mut services = startable(project, &names)?;
+    services.retain(|it| it.runs().is_none());
+    if args.timeout.is_some() {
+        stop::stop(ctx, &project.name, services, args.timeout)?;
+    }
+    let options = DeployOptions { goal: Goal::Started, restarted: names.clone(), ..<_>::default() };
+    roll_out(ctx, project, &names, options)
+}
+
+/// The full names of the selected services, which must have been created.
+fn existing(project: &Deployed) -> Result<Vec<String>, CliError> {
+    let selected = project.selected();
+    let missing =
+        project.keys.iter().find(|key| selected.iter().all(|it| key_of(&it.spec) != *key));
+    match missing.or(selected.is_empty().then_some(&project.name)) {
+        Some(name) => {
+            Err(plain(format!("{name} has no container to start: run 'skep compose up -d'")))
+        }
+        None => Ok(selected.iter().map(|it| it.spec.name.clone()).collect()),
+    }
+}
+
+/// The services with these names. Fails for a held one, whose definition may be older than its data.
+fn startable<'a>(
+    project: &'a Deployed,
+    names: &BTreeSet<String>,
+) -> Result<Vec<&'a Service>, CliError> {
+    let services: Vec<_> =
+        project.services.iter().filter(|it| names.contains(&it.spec.name)).collect();
+    match services.iter().find(|it| it.is_held()) {
+        Some(held) => Err(plain(format!(
+            "service {} is held since the cluster was recovered: run 'skep compose up -d' with its \
+             current file",
+            held.spec.name
+        ))),
+        None => Ok(services),
+    }
+}
+
+/// Starts the services that are down or in `options.restarted`, in the order of their dependencies.
+fn roll_out(
+    ctx: &mut Context,
+    deployed: &Deployed,
+    names: &BTreeSet<String>,
+    options: DeployOptions,
+) -> Result<(), CliError> {
+    // A running container would keep the old files, and a later `up` would see no reason to restart it.
+    let is_stopped =
+        |name: &String| deployed.services.iter().any(|it| it.spec.name == *name && it.spec.stopped);
+    let starting =
+        names.iter().filter(|name| options.restarted.contains(*name) || is_stopped(name));
+    copy_configuration(deployed, &starting.cloned().collect(), ctx)?;
+    let project = &deployed.name;
+    let options = DeployOptions { keep_definitions: true, ..options };
+    let mut snapshot = Snapshot::fetch(&ctx.client, project)?;
+    snapshot.services.retain(|it| names.contains(&it.spec.name));
+    let plan_service = |current: &Service| {
+        let mut plan = ServicePlan { current: Some(current.clone()), ..<_>::default() };
+        (plan.desired.spec, plan.desired.depends_on) =
+            (current.spec.clone(), dependencies(&current.spec));
+        plan.desired.depends_on.retain(|dependency| {
+            snapshot.services.iter().any(|other| other.spec.name == dependency.service)
+        });
+        plan
+    };
+    let mut diagnostics = Diagnostics::default();
+    let mut services =
+        order::sort(snapshot.services.iter().map(plan_service).collect(), &mut diagnostics);
+    load::report(diagnostics)?;
+    let defaults = Defaults::Compose;
+    restarts::add(&mut services, &snapshot, defaults, &options);
+    let plan = Plan { stack: project.to_owned(), defaults, services, ..Plan::default() };
+    Rollout::new(&plan, &options).run(ctx, &mut |_| Ok(true))
+}
+
+/// Brings edits in the project folder to those of the services that run on other nodes.
+fn copy_configuration(
+    project: &Deployed,
+    names: &BTreeSet<String>,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let Some(file) = project.file.as_ref().filter(|_| !ctx.client.is_remote()) else {
+        return Ok(());
+    };
+    let plan_service = |current: &Service| {
+        let mut plan =
+            ServicePlan { is_skipped: !names.contains(&current.spec.name), ..<_>::default() };
+        let binds = DataLabels::read(&current.spec.labels).binds.into_iter().map(PathBuf::from);
+        plan.desired.local_paths = binds.filter(|path| path.starts_with(&file.directory)).collect();
+        plan.desired.spec = current.spec.clone();
+        plan
+    };
+    let mut services = Vec::from_iter(project.services.iter().map(plan_service));
+    services.retain(|service| !service.desired.local_paths.is_empty());
+    if services.iter().all(|service| service.is_skipped) {
+        return Ok(());
+    }
+    let mut plan = data::fetch(&ctx.client, &services, &<_>::default())?;
+    for (service, data) in services.iter().zip(&plan.services).filter(|it| !it.0.is_skipped) {
+        let warn =
+            |warning| ctx.print_error(&format!("WARNING: service {}: {warning}", service.name()));
+        data.warnings.iter().try_for_each(warn)?;
+    }
+    plan.copies.retain(|copy| names.contains(&copy.service));
+    files::copy(&plan, ctx)
+}

@@ -1,0 +1,265 @@
+//! `compose ps` and `compose ls`.
+
+use serde_json::{Value, json};
+
+use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::base::escape;
+use crate::cli::args::compose::{Ls, Ps};
+use crate::cli::client::nodes;
+use crate::cli::commands::container::ls::{COMMAND_CHARS, details};
+use crate::cli::context::Context;
+use crate::cli::deploy::cluster;
+use crate::cli::deploy::deployed::{Deployed, is_of_service};
+use crate::cli::deploy::spec::{key_of, stack_of};
+use crate::cli::deploy::wait::replicas::{self, Replica, STATES, container_id, exit_code};
+use crate::cli::error::{CliError, plain};
+use crate::cli::node_warnings;
+use crate::cli::output::age;
+use crate::cli::output::format::{Listing, Row, row, with_labels};
+use crate::cli::text::{capitalize, ellipsis, short_id};
+use crate::model::compose_labels::{CONFIG_FILES, STANDALONE, is_one_off};
+use crate::model::engine::container::ContainerSummary;
+use crate::model::engine::service::{PortConfig, Service};
+use crate::model::engine::task::Task;
+use crate::model::image::reference::strip_digest;
+
+const CONTAINERS: Listing<'_> = Listing {
+    table: "{{.Name}}\t{{.Image}}\t{{.Command}}\t{{.Service}}\t{{.RunningFor}}\t{{.Status}}\t{{.Ports}}\t{{.Node}}",
+    quiet: "{{.ID}}",
+    headings: &[
+        ("ID", "CONTAINER ID"),
+        ("Name", "NAME"),
+        ("Names", "NAMES"),
+        ("Image", "IMAGE"),
+        ("Command", "COMMAND"),
+        ("Project", "PROJECT"),
+        ("Service", "SERVICE"),
+        ("RunningFor", "CREATED"),
+        ("State", "STATE"),
+        ("Status", "STATUS"),
+        ("Health", "HEALTH"),
+        ("ExitCode", "EXIT CODE"),
+        ("Ports", "PORTS"),
+        ("Labels", "LABELS"),
+        ("CreatedAt", "CREATED AT"),
+        ("Mounts", "MOUNTS"),
+        ("Networks", "NETWORKS"),
+        ("Node", "NODE"),
+    ],
+};
+
+const PROJECTS: Listing<'_> = Listing {
+    table: "{{.Name}}\t{{.Status}}\t{{.ConfigFiles}}",
+    quiet: "{{.Name}}",
+    headings: &[("Name", "NAME"), ("Status", "STATUS"), ("ConfigFiles", "CONFIG FILES")],
+};
+
+pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    let filter = args.filter.as_deref().map(|it| it.strip_prefix("status=").unwrap_or(it));
+    let states: Vec<&str> = args.status.iter().map(String::as_str).chain(filter).collect();
+    let is_known =
+        |state: &str| STATES.contains(&state) || matches!(state, "paused" | "removing" | "dead");
+    if let Some(state) = states.iter().find(|state| !is_known(state)) {
+        return Err(plain(format!("unknown status {state:?}: use one of {}", STATES.join(", "))));
+    }
+    let (tasks, all_nodes) = replicas::fetch_tasks(&ctx.client, &project.name)?;
+    let containers = fetch_containers(project, ctx)?;
+    let has_orphans = project.keys.is_empty() && args.orphans != Some(false);
+    let (mut rows, mut keys) = (Vec::new(), BTreeSet::new());
+    for service in project.services.iter().filter(|it| args.all || !is_one_off(&it.spec.labels)) {
+        let key = key_of(&service.spec);
+        let mut replicas = replicas::of(service, &tasks);
+        let unstarted = unstarted_task(service, &containers);
+        if replicas.is_empty()
+            && service.spec.stopped
+            && !(args.quiet && unstarted.id.is_empty())
+            && (args.all || !states.is_empty())
+        {
+            replicas.push(Replica { task: &unstarted, state: "created" });
+        }
+        for mut replica in replicas {
+            let container = containers.iter().find(|it| it.id == *container_id(replica.task));
+            if container.is_some_and(|it| it.state == "paused") {
+                replica.state = "paused";
+            }
+            if replica.state == "running" && !args.quiet {
+                node_warnings::report_shared_network(ctx, service, replica.task)?;
+            }
+            // The manager has not acted on this exit, for example because its disk is full.
+            let Task { desired_state, status, .. } = replica.task;
+            if replica.state == "exited" && desired_state == "running" && !status.err.is_empty() {
+                let reason = escape::single_line(&status.err);
+                ctx.print_error(&format!("WARNING: {key}: {reason}"))?;
+            }
+            let is_shown = if states.is_empty() {
+                args.all || replica.state != "exited"
+            } else {
+                states.contains(&replica.state)
+            };
+            if is_shown && (has_orphans || project.selects(key)) {
+                let node = all_nodes.iter().find(|it| it.id == replica.task.node_id);
+                let node = node.map_or("", |it| &it.description.hostname);
+                rows.push(container_row(
+                    service,
+                    &replica,
+                    container,
+                    node,
+                    args.no_trunc || args.quiet,
+                ));
+                keys.insert(key);
+            }
+        }
+    }
+    if args.services {
+        return keys.iter().try_for_each(|key| ctx.print_line(key));
+    }
+    ctx.print(&CONTAINERS.text(&rows, args.format.as_deref(), args.quiet)?)
+}
+
+/// Warns of the nodes that do not respond.
+fn fetch_containers(
+    project: &Deployed,
+    ctx: &mut Context,
+) -> Result<Vec<ContainerSummary>, CliError> {
+    let (reachable, name) = (nodes::reachable(&ctx.client)?, &project.name);
+    let lists = nodes::request_all(&reachable, |client| {
+        cluster::list(client, "/containers/json?all=1", name)
+    });
+    let mut containers: Vec<ContainerSummary> = Vec::new();
+    for (node, list) in reachable.iter().zip(lists) {
+        match list {
+            Ok(list) => containers.extend(list),
+            Err(error) => ctx.print_error(&format!("WARNING: {}: {error}", node.hostname))?,
+        }
+    }
+    Ok(containers)
+}
+
+/// Stands for the container of a service that has never started.
+fn unstarted_task(service: &Service, containers: &[ContainerSummary]) -> Task {
+    let container = containers.iter().find(|it| is_of_service(it, service));
+    let mut task = Task {
+        id: container.map(|it| it.id.clone()).unwrap_or_default(),
+        spec: service.spec.task_template.clone(),
+        created_at: service.created_at.clone(),
+        ..Task::default()
+    };
+    "created".clone_into(&mut task.status.state);
+    task
+}
+
+/// `container` is `None` if the task has none yet, or if its node does not respond.
+fn container_row(
+    service: &Service,
+    replica: &Replica<'_>,
+    container: Option<&ContainerSummary>,
+    node: &str,
+    no_trunc: bool,
+) -> Row {
+    let (task, spec) = (replica.task, replica.task.spec.container_spec.clone().unwrap_or_default());
+    let (project, key) = (stack_of(&service.spec.labels).unwrap_or(""), key_of(&service.spec));
+    let name = container.and_then(|it| it.names.first()).map(|it| it.trim_start_matches('/'));
+    let name = name.or_else(|| is_one_off(&spec.labels).then_some(&service.spec.name));
+    let name = name.map_or_else(|| format!("{project}-{key}-{}", task.slot.max(1)), str::to_owned);
+    let command = container.map_or("", |it| &it.command);
+    let status = status(service, replica, container);
+    let health = ["unhealthy", "healthy", "starting"]
+        .into_iter()
+        .find(|it| status.ends_with(&format!("{it})")));
+    let ingress = service.endpoint.ports.iter().filter(|it| it.publish_mode != "host");
+    let ports =
+        ingress.chain(&task.status.port_status.ports).filter(|_| replicas::is_running(task));
+    let describe = |it: &PortConfig| {
+        format!("{}:{}->{}/{}", address(it), it.published_port, it.target_port, it.protocol)
+    };
+    let publisher = |it: &PortConfig| {
+        json!({
+            "URL": address(it),
+            "TargetPort": it.target_port,
+            "PublishedPort": it.published_port,
+            "Protocol": it.protocol,
+        })
+    };
+    let exposed = container.iter().flat_map(|it| &it.ports).filter(|it| it.public_port == 0);
+    let exposed = exposed.map(|it| format!("{}/{}", it.private_port, it.r#type));
+    let mut cells = row([
+        ("ID", if no_trunc { container_id(task).clone() } else { short_id(container_id(task)) }),
+        ("Name", name.clone()),
+        ("Names", name),
+        ("Image", strip_digest(&spec.image).to_owned()),
+        (
+            "Command",
+            format!("{:?}", ellipsis(command, if no_trunc { usize::MAX } else { COMMAND_CHARS })),
+        ),
+        ("Project", project.to_owned()),
+        ("Service", key.to_owned()),
+        ("State", replica.state.to_owned()),
+        ("Health", health.unwrap_or_default().to_owned()),
+        ("Status", status),
+        ("Ports", ports.clone().map(describe).chain(exposed).collect::<Vec<_>>().join(", ")),
+        ("Node", node.to_owned()),
+    ]);
+    let created = age::parse_micros(&task.created_at).unwrap_or(0) / 1_000_000;
+    let unknown = ContainerSummary { created, ..<_>::default() };
+    cells.extend(details(container.unwrap_or(&unknown), age::now_micros()));
+    cells.insert("ExitCode".to_owned(), exit_code(task).unwrap_or(0).into());
+    cells.insert("Publishers".to_owned(), ports.map(publisher).collect());
+    with_labels(cells, container.map_or(&spec.labels, |it| &it.labels))
+}
+
+fn address(port: &PortConfig) -> &str {
+    if port.host_ip.is_empty() { "0.0.0.0" } else { &port.host_ip }
+}
+
+fn status(
+    service: &Service,
+    Replica { task, state }: &Replica<'_>,
+    container: Option<&ContainerSummary>,
+) -> String {
+    let text = match (*state, exit_code(task)) {
+        ("running" | "paused", _) => return container.map_or("Up", |it| &it.status).to_owned(),
+        (_, Some(code)) => format!(
+            "{} ({code}) {}",
+            capitalize(state),
+            age::ago(&task.status.timestamp, age::now_micros())
+        ),
+        _ if task.status.err.is_empty() => capitalize(&task.status.state),
+        _ => format!("{}: {}", capitalize(&task.status.state), task.status.err),
+    };
+    if service.spec.stopped { text + " (stopped)" } else { text }
+}
+
+pub(super) fn projects(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
+    let text = args.filter.as_deref().map_or(Some(""), |it| it.strip_prefix("name="));
+    let text = text.ok_or_else(|| plain("invalid --filter: write name=TEXT"))?;
+    let services: Vec<Service> = ctx.client.get("/services")?;
+    let mut projects: BTreeMap<&str, Vec<&Service>> = BTreeMap::new();
+    let services = services.iter().filter(|it| !it.spec.labels.contains_key(STANDALONE));
+    for service in services.filter(|it| !is_one_off(&it.spec.labels)) {
+        if let Some(name) = stack_of(&service.spec.labels).filter(|name| name.contains(text)) {
+            projects.entry(name).or_default().push(service);
+        }
+    }
+    let mut rows = Vec::new();
+    for (name, services) in projects {
+        let (tasks, _) = replicas::fetch_tasks(&ctx.client, name)?;
+        let replicas: Vec<_> = services.iter().flat_map(|it| replicas::of(it, &tasks)).collect();
+        let count = |state: &str| {
+            let count = replicas.iter().filter(|it| it.state == state).count();
+            (count > 0 && (args.all || state != "exited")).then(|| format!("{state}({count})"))
+        };
+        let status = STATES.into_iter().filter_map(count).collect::<Vec<_>>().join(", ");
+        let files = services.iter().find_map(|it| it.spec.labels.get(CONFIG_FILES)).cloned();
+        if args.all || !status.is_empty() {
+            rows.push(row([
+                ("Name", name.to_owned()),
+                ("Status", status),
+                ("ConfigFiles", files.unwrap_or_default()),
+            ]));
+        }
+    }
+    match args.format.as_deref() {
+        Some("json") if !args.quiet => ctx.print_line(&Value::from(rows).to_string()),
+        format => ctx.print(&PROJECTS.text(&rows, format, args.quiet)?),
+    }
+}

@@ -1,0 +1,137 @@
+//! `compose …`: Docker Compose's commands, on the library `cli::deploy`.
+//!
+//! A project is a stack. As in Compose, progress goes to standard error.
+
+mod attached;
+mod build;
+mod checkout;
+mod config;
+mod container;
+mod down;
+mod follower;
+mod inspect;
+mod job;
+mod lifecycle;
+mod list;
+mod logs;
+mod pull;
+mod remove;
+mod run;
+mod up;
+mod update;
+
+use crate::cli::args::compose::{Compose, ComposeCommand, Up, Update};
+use crate::cli::context::{Context, Destination};
+use crate::cli::deploy::apply::stop;
+use crate::cli::deploy::deployed::Deployed;
+use crate::cli::deploy::load::LoadOptions;
+use crate::cli::error::{CliError, plain};
+use crate::cli::parse::value;
+
+/// Runs a `compose` command.
+pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliError> {
+    let files = LoadOptions {
+        files: args.file,
+        name: args.project_name.filter(|name| !name.is_empty()),
+        env_files: args.env_file,
+        profiles: args.profile,
+        project_directory: args.project_directory,
+        ..LoadOptions::default()
+    };
+    let is_allowed = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '-' | '_');
+    if let Some(name) = files.name.as_ref().filter(|name| !name.chars().all(is_allowed)) {
+        return Err(plain(format!(
+            "invalid project name {name:?}: use lower-case letters, digits, - and _"
+        )));
+    }
+    if args.compatibility {
+        ctx.print_error("WARNING: --compatibility has no effect")?;
+    }
+    ctx.progress = progress_destination(args.progress);
+    let command = match args.command {
+        command if !args.dry_run => command,
+        ComposeCommand::Create(args) => dry_run(up::for_create(args)),
+        ComposeCommand::Scale(args) => dry_run(up::for_scale(args)),
+        ComposeCommand::Up(args) => dry_run(args),
+        ComposeCommand::Update(args) => ComposeCommand::Update(Update { dry_run: true, ..args }),
+        _ => return Err(plain("--dry-run works only with up, update, create and scale")),
+    };
+    dispatch(command, files, ctx)
+}
+
+fn dry_run(args: Up) -> ComposeCommand {
+    ComposeCommand::Up(Up { dry_run: true, ..args })
+}
+
+fn progress_destination(flag: Option<String>) -> Destination {
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    match flag.unwrap_or_else(|| variable("COMPOSE_PROGRESS")).as_str() {
+        "quiet" | "none" => Destination::Nowhere,
+        _ if value::boolean(&variable("COMPOSE_STATUS_STDOUT")) == Ok(true) => Destination::Stdout,
+        _ => Destination::Stderr,
+    }
+}
+
+fn dispatch(
+    command: ComposeCommand,
+    files: LoadOptions,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let progress = &mut ctx.for_progress();
+    let client = &ctx.client.clone();
+    let find = |files, keys: &[String]| Deployed::find(client, files, keys);
+    match command {
+        ComposeCommand::Attach(args) => container::attach(args, files, ctx),
+        ComposeCommand::Create(args) => up::run(&up::for_create(args), files, progress),
+        ComposeCommand::Events(args) => inspect::events(&args, &find(files, &args.services)?, ctx),
+        ComposeCommand::Images(args) => inspect::images(&args, &find(files, &args.services)?, ctx),
+        ComposeCommand::Kill(args) => {
+            container::kill(&args, find(files, &args.services)?, progress)
+        }
+        ComposeCommand::Pause(args) => {
+            container::pause(&find(files, &args.services)?, true, progress)
+        }
+        ComposeCommand::Port(args) => container::port(&args, files, ctx),
+        ComposeCommand::Rm(args) => remove::run(&args, &find(files, &args.services)?, ctx),
+        ComposeCommand::Scale(args) => up::run(&up::for_scale(args), files, progress),
+        ComposeCommand::Stats(args) => inspect::stats(&args, &find(files, &args.services)?, ctx),
+        ComposeCommand::Top(args) => inspect::top(&find(files, &args.services)?, ctx),
+        ComposeCommand::Unpause(args) => {
+            container::pause(&find(files, &args.services)?, false, progress)
+        }
+        ComposeCommand::Version(args) => inspect::version(&args, ctx),
+        ComposeCommand::Volumes(args) => {
+            inspect::volumes(&args, &find(files, &args.services)?, ctx)
+        }
+        ComposeCommand::Wait(args) => container::wait(&args, find(files, &args.services)?, ctx),
+        ComposeCommand::Build(args) => build::run(&args, files, progress),
+        ComposeCommand::Checkout(args) => checkout::run(&args, ctx),
+        ComposeCommand::Config(args) => config::run(&args, files, ctx),
+        ComposeCommand::Cp(args) => container::cp(&args, files, ctx),
+        ComposeCommand::Down(args) => {
+            let mut project = find(files.clone(), &args.services)?;
+            if args.volumes {
+                project.read_external_volumes(&files)?;
+            }
+            down::run(&args, &project, progress)
+        }
+        ComposeCommand::Exec(args) => container::exec(args, files, ctx),
+        ComposeCommand::Logs(args) => logs::run(&args, &find(files, &args.services)?, ctx),
+        ComposeCommand::Ls(args) => list::projects(&args, ctx),
+        ComposeCommand::Ps(args) => list::containers(&args, &find(files, &args.names)?, ctx),
+        ComposeCommand::Pull(args) => pull::run(&args, files, progress),
+        ComposeCommand::Restart(args) => {
+            lifecycle::restart(&args, &find(files, &args.services)?, progress)
+        }
+        ComposeCommand::Run(args) => run::run(&args, files, ctx),
+        ComposeCommand::Start(args) => {
+            lifecycle::start(&args, &find(files, &args.services)?, progress)
+        }
+        ComposeCommand::Stop(args) => {
+            let project = find(files, &args.services)?;
+            stop::stop(progress, &project.name, project.selected(), args.timeout)
+        }
+        ComposeCommand::Up(args) => up::run(&args, files, progress),
+        ComposeCommand::Update(args) => update::run(&args, &find(files, &args.services)?, ctx),
+    }
+}

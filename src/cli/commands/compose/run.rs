@@ -1,0 +1,101 @@
+//! `compose run`: deploys a job beside the service, and follows its container as `run` does.
+//!
+//! The job gets new anonymous volumes.
+
+use super::{build, job};
+use crate::cli::args::compose::Run;
+use crate::cli::context::{Context, Destination};
+use crate::cli::deploy::load::LoadOptions;
+use crate::cli::deploy::one_off::definition::check_name;
+use crate::cli::deploy::one_off::{self, Session};
+use crate::cli::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
+use crate::cli::deploy::plan::order::is_idle;
+use crate::cli::deploy::select::{load_stack, others, position};
+use crate::cli::deploy::wait::replicas;
+use crate::cli::deploy::{cluster, deploy};
+use crate::cli::error::{CliError, report};
+use crate::compose::project::is_enabled;
+use crate::model::compose_labels::{AWAIT_CLIENT, CONTAINER_NAME, is_one_off};
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+use crate::model::name::NAME_BYTES_MAX;
+
+/// A project keeps this many exited containers without a name. Older ones are removed.
+const KEPT_MAX: usize = 5;
+
+pub(super) fn run(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
+    let progress =
+        &mut ctx.redirected(if args.quiet { Destination::Nowhere } else { ctx.progress });
+    args.name.iter().try_for_each(|name| check_name(&ctx.client, name))?;
+    let job = create(args, files, progress)?;
+    let (detach, remove, quiet) = (args.detach, args.rm, args.quiet || args.quiet_pull);
+    let session = Session { detach, remove, quiet, failure_status: 1, ..Session::default() };
+    let result = one_off::run(ctx, &job, &session);
+    if !detach && !remove {
+        report(remove_oldest(ctx, one_off::project_of(&job)));
+    }
+    result
+}
+
+/// Keeps [`KEPT_MAX`] of the exited containers that had a client and have no name.
+fn remove_oldest(ctx: &Context, project: &str) -> Result<(), CliError> {
+    let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", project)?;
+    let mut kept: Vec<Service> = cluster::list(&ctx.client, "/services", project)?;
+    kept.retain(|job @ Service { spec, .. }| {
+        let mut containers = spec.task_template.container_spec.iter();
+        is_one_off(&spec.labels)
+            && is_idle(job, &tasks)
+            && (spec.stopped || spec.labels.contains_key(AWAIT_CLIENT))
+            && containers.all(|it| !it.labels.contains_key(CONTAINER_NAME))
+    });
+    kept.sort_unstable_by_key(|it| it.version.index);
+    kept.iter().rev().skip(KEPT_MAX).try_for_each(|it| one_off::remove(ctx, it))
+}
+
+/// Deploys the job and its dependencies.
+fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, CliError> {
+    let (project, mut stack) = load_stack(files, &args.words[..1])?;
+    build::set_output(&mut stack, args.quiet_build || args.quiet, false);
+    let service = &stack.services[position(&stack, &args.words[0])?];
+    let (tasks, _) = replicas::fetch_tasks(&ctx.client, &stack.name)?;
+    one_off::with_free_name(&mut || {
+        let deployed: Vec<Service> = cluster::list(&ctx.client, "/services", &stack.name)?;
+        let current = deployed.iter().filter(|it| it.spec.name == service.spec.name);
+        let replica = current.flat_map(|it| replicas::of(it, &tasks)).map(|it| it.task);
+        let replica =
+            replica.filter(|it| !it.node_id.is_empty()).min_by_key(|it| !replicas::is_running(it));
+        let specs =
+            deployed.iter().map(|it| &it.spec).chain(stack.services.iter().map(|it| &it.spec));
+        let name = free_name(&service.spec.name, &specs.map(|it| &it.name).collect::<Vec<_>>());
+        let mut job = job::derive(service, &name, replica, &project, args)?;
+        job::set_command(&mut job, &project, args)?;
+        job::add_mounts(&mut job, &args.volume, (&project, &stack), &ctx.client)?;
+        job.spec.labels.extend((!args.detach).then(|| (AWAIT_CLIENT.to_owned(), "0".to_owned())));
+        let mut extended = stack.clone();
+        extended.services.push(job);
+        let options = DeployOptions {
+            prune: args.remove_orphans,
+            ignore_orphans: is_enabled(&project.environment, "COMPOSE_IGNORE_ORPHANS"),
+            quiet: args.quiet_pull,
+            resolve_image: parse_pull_policy(args.pull.as_deref())?,
+            with_registry_auth: true,
+            build: if args.build { BuildPolicy::Always } else { BuildPolicy::Missing },
+            skipped: others(&extended, vec![name.clone()], !args.no_deps),
+            ..DeployOptions::default()
+        };
+        deploy(ctx, extended, &options)?;
+        ctx.client.get(&format!("/services/{name}"))
+    })
+}
+
+/// Claims outlive a service under its name, so the names are reused instead of random.
+fn free_name(service: &str, taken: &[&String]) -> String {
+    let name = |number| {
+        let suffix = format!("-run-{number}");
+        format!(
+            "{}{suffix}",
+            &service[..service.floor_char_boundary(NAME_BYTES_MAX - suffix.len())]
+        )
+    };
+    (1..=taken.len() + 1).map(name).find(|it| !taken.contains(&it)).unwrap_or_default()
+}

@@ -1,0 +1,142 @@
+//! `compose up`, and `create` and `scale`, which are forms of it.
+
+use super::attached::{Attached, aborts};
+use super::build;
+use crate::cli::args::compose::Up;
+use crate::cli::args::compose_containers::{Create, Scale};
+use crate::cli::context::{Context, Destination};
+use crate::cli::deploy::apply::{project_files, stop, volumes};
+use crate::cli::deploy::load::LoadOptions;
+use crate::cli::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy};
+use crate::cli::deploy::select::{full_names, load_stack, others, position};
+use crate::cli::deploy::spec::container;
+use crate::cli::deploy::{self, cluster, deploy};
+use crate::cli::error::{CliError, plain};
+use crate::compose::project::is_enabled;
+use crate::compose::stack::Stack;
+use crate::model::compose_labels::CONTAINER_NAME;
+use crate::model::engine::service::Service;
+
+pub(super) fn for_create(args: Create) -> Up {
+    Up {
+        no_start: true,
+        build: args.build,
+        force_recreate: args.force_recreate,
+        no_build: args.no_build,
+        no_recreate: args.no_recreate,
+        pull: args.pull,
+        quiet_pull: args.quiet_pull,
+        remove_orphans: args.remove_orphans,
+        scale: args.scale,
+        services: args.services,
+        ..Up::default()
+    }
+}
+
+pub(super) fn for_scale(Scale { no_deps, counts: scale }: Scale) -> Up {
+    let services = scale.iter().filter_map(|it| it.split('=').next()).map(str::to_owned).collect();
+    Up { detach: true, no_recreate: true, no_deps, scale, services, ..Up::default() }
+}
+
+pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
+    let goal = match (args.wait, args.detach) {
+        _ if args.no_start => Goal::Written,
+        (true, _) => Goal::Healthy,
+        (false, true) => Goal::Started,
+        (false, false) => Goal::Written,
+    };
+    if aborts(args) && goal != Goal::Written {
+        return Err(plain(
+            "--detach and --wait cannot be combined with --abort-on-container-* or --exit-code-from",
+        ));
+    }
+    if args.no_recreate
+        && (args.force_recreate || args.always_recreate_deps || args.renew_anon_volumes)
+    {
+        return Err(plain("--no-recreate cannot be combined with a flag that replaces containers"));
+    }
+    let build = match (args.build, args.no_build) {
+        (true, true) => return Err(plain("--build cannot be combined with --no-build")),
+        (true, false) => BuildPolicy::Always,
+        (false, true) => BuildPolicy::Never,
+        (false, false) => BuildPolicy::Missing,
+    };
+    let (project, mut stack) = load_stack(files.clone(), &args.services)?;
+    args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
+    let named = full_names(&stack, &args.services);
+    build::set_output(&mut stack, args.quiet_build, true);
+    let is_recreated = |it: &String| {
+        if named.contains(it) { args.force_recreate } else { args.always_recreate_deps }
+    };
+    let mut options = DeployOptions {
+        goal,
+        timeout: args.wait_timeout.filter(|seconds| *seconds > 0),
+        dry_run: args.dry_run,
+        quiet: args.quiet_pull,
+        prune: args.remove_orphans || is_enabled(&project.environment, "COMPOSE_REMOVE_ORPHANS"),
+        ignore_orphans: is_enabled(&project.environment, "COMPOSE_IGNORE_ORPHANS"),
+        resolve_image: parse_pull_policy(args.pull.as_deref())?,
+        with_registry_auth: true,
+        build,
+        skipped: others(&stack, named.clone(), !args.no_deps),
+        recreated: full_names(&stack, &[]).into_iter().filter(is_recreated).collect(),
+        keep_definitions: args.no_recreate,
+        change_addresses: !args.no_recreate,
+        no_start: args.no_start,
+        files: Some(project_files::collect(&project, &files)),
+        ..DeployOptions::default()
+    };
+    if let Some(key) = &args.exit_code_from
+        && !named.contains(&stack.services[position(&stack, key)?].spec.name)
+    {
+        return Err(plain(format!("--exit-code-from needs {key} among the named services")));
+    }
+    if args.renew_anon_volumes && !args.dry_run {
+        renew_volumes(ctx, &mut stack, &named, &mut options)?;
+    }
+    if goal != Goal::Written || args.dry_run || args.no_start {
+        return deploy(ctx, stack, &options);
+    }
+    Attached::new(args, &project, &stack, &options)?.run(ctx, stack, &options)
+}
+
+/// Removes the `named` services with their anonymous volumes, once the deploy is known to be valid.
+fn renew_volumes(
+    ctx: &mut Context,
+    stack: &mut Stack,
+    named: &[String],
+    options: &mut DeployOptions,
+) -> Result<(), CliError> {
+    deploy::build::run(ctx, stack, options)?;
+    options.dry_run = true;
+    deploy(&mut ctx.redirected(Destination::Nowhere), stack.clone(), options)?;
+    options.dry_run = false;
+    let deployed: Vec<Service> = cluster::list(&ctx.client, "/services", &stack.name)?;
+    let removed: Vec<_> = deployed.iter().filter(|it| named.contains(&it.spec.name)).collect();
+    if !removed.is_empty() {
+        stop::remove(ctx, &stack.name, &removed, None)?;
+    }
+    let specs = stack.services.iter().map(|it| &it.spec).filter(|it| named.contains(&it.name));
+    volumes::remove_anonymous(ctx, &stack.name, specs)
+}
+
+/// Applies `SERVICE=COUNT`.
+fn scale(stack: &mut Stack, text: &str) -> Result<(), CliError> {
+    let parsed =
+        text.split_once('=').and_then(|(key, count)| Some((key, count.parse::<u64>().ok()?)));
+    let (key, count) =
+        parsed.ok_or_else(|| plain(format!("invalid --scale {text:?}: write SERVICE=COUNT")))?;
+    let index = position(stack, key)?;
+    if count > 1 && container(&mut stack.services[index].spec).labels.contains_key(CONTAINER_NAME) {
+        return Err(plain(format!("cannot scale {key}: remove its container_name")));
+    }
+    let networks = &stack.services[index].spec.task_template.networks;
+    if count > 1 && networks.iter().any(|it| !it.ipv4_address.is_empty()) {
+        return Err(plain(format!("cannot scale {key}: remove its ipv4_address")));
+    }
+    let Some(mode) = &mut stack.services[index].spec.mode.replicated else {
+        return Err(plain(format!("cannot scale {key}: it is a global service or a job")));
+    };
+    mode.replicas = Some(count);
+    Ok(())
+}

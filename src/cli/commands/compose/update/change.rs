@@ -1,0 +1,110 @@
+//! The update of one service, and its writes.
+
+use crate::base::collections::BTreeSet;
+use crate::cli::client::{Client, services};
+use crate::cli::deploy::apply::failed_to;
+use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
+use crate::cli::deploy::spec::{container, image_of};
+use crate::cli::error::CliError;
+use crate::cli::images::copy_pin;
+use crate::cli::json;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::image::reference::{Reference, strip_digest};
+use crate::model::update_labels::{PREVIOUS_IMAGE, PREVIOUS_PLATFORMS, RESTORE_POINTS};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    Planned,
+    /// The service is stopped for a restore point. Its new image has not run.
+    Stopped,
+    /// The new image may have run.
+    Started,
+}
+
+pub(super) struct Change {
+    pub id: String,
+    pub old: ServiceSpec,
+    pub new: ServiceSpec,
+    /// The service's name, and those of its direct and indirect dependencies.
+    pub needs: BTreeSet<String>,
+    /// The volumes and bind sources that these services write to.
+    pub data: BTreeSet<String>,
+    pub stage: Stage,
+}
+
+impl Change {
+    /// Changes nothing, unless the service has an unfinished update.
+    pub(super) fn new(
+        service: &Service,
+        needs: BTreeSet<String>,
+        data: BTreeSet<String>,
+    ) -> Result<Self, CliError> {
+        let (mut old, new, mut stage) =
+            (service.spec.clone(), service.spec.clone(), Stage::Planned);
+        if let Some(image) = new.labels.get(PREVIOUS_IMAGE) {
+            let platforms = new.labels.get(PREVIOUS_PLATFORMS).map_or("[]", String::as_str);
+            container(&mut old).image.clone_from(image);
+            old.task_template.placement.get_or_insert_default().platforms =
+                json::decode(platforms)?;
+            stage = Stage::Started;
+        }
+        Ok(Self { id: service.id.clone(), old, new, needs, data, stage })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.new.name
+    }
+
+    /// False for a service that only restarts with a dependency.
+    pub(super) fn has_new_image(&self) -> bool {
+        image_of(&self.old) != image_of(&self.new)
+    }
+
+    pub(super) fn may_have_migrated(&self) -> bool {
+        // After a rollback that failed, only the label shows that another image has run.
+        let has_changed = self.has_new_image() || self.new.labels.contains_key(RESTORE_POINTS);
+        self.stage == Stage::Started && has_changed && !self.data.is_empty()
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let digest = |spec| Some(Reference::parse(image_of(spec)).ok()?.digest()?.short());
+        let [old, new] = [&self.old, &self.new].map(|spec| digest(spec).unwrap_or_default());
+        format!(
+            "service {}: {} from {old} to {new}",
+            self.name(),
+            strip_digest(image_of(&self.new))
+        )
+    }
+
+    /// Gives `spec` the image of `target`, and marks the update as unfinished.
+    pub(super) fn set_image(&self, spec: &mut ServiceSpec, target: &ServiceSpec) {
+        copy_pin(&mut spec.task_template, &target.task_template);
+        if let Some(checksum) = target.labels.get(LABEL_DEPENDENCIES) {
+            spec.labels.insert(LABEL_DEPENDENCIES.to_owned(), checksum.clone());
+        }
+        let platforms = self.old.task_template.placement.clone().unwrap_or_default().platforms;
+        let platforms = serde_json::to_string(&platforms).unwrap_or_default();
+        spec.labels.insert(PREVIOUS_PLATFORMS.to_owned(), platforms);
+        spec.labels.insert(PREVIOUS_IMAGE.to_owned(), image_of(&self.old).to_owned());
+    }
+}
+
+pub(super) fn mark_finished(spec: &mut ServiceSpec) {
+    for label in [PREVIOUS_IMAGE, PREVIOUS_PLATFORMS, RESTORE_POINTS] {
+        spec.labels.remove(label);
+    }
+}
+
+/// Applies `modify` to the service's newest spec, and writes the result if it differs.
+pub(super) fn edit(
+    client: &Client,
+    name: &str,
+    modify: &dyn Fn(&mut ServiceSpec),
+) -> Result<(), CliError> {
+    let written = services::edit(client, name, &mut |Service { spec, .. }| {
+        let old = spec.clone();
+        modify(spec);
+        Ok(*spec != old)
+    });
+    written.map_err(failed_to("update", "service", name))
+}

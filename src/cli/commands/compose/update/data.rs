@@ -1,0 +1,164 @@
+//! Finds the data that an update may change, creates restore points of it, and restores them.
+
+use std::time::Instant;
+
+use super::change::edit;
+use super::monitor::pause;
+use crate::base::collections::BTreeSet;
+use crate::cli::args::standby::Restore;
+use crate::cli::client::{Client, encode};
+use crate::cli::commands::standby;
+use crate::cli::context::Context;
+use crate::cli::deploy::spec::mounts;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::age::now_micros;
+use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::standby::{RestorePoint, Standby};
+use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::host_path::may_hold_data;
+use crate::model::local_data::contains;
+use crate::model::protocol::delivery::clean_path;
+use crate::model::restore_point::Reason;
+use crate::model::update_labels::POINT_REQUEST;
+use crate::model::volume::{argument, describe};
+
+/// Longer than the leader tries to create a restore point.
+const POINT_TIMEOUT_SECS: u64 = 150;
+
+/// The volumes and bind sources that the service can write to, including its image's volumes.
+pub(super) fn written_by(spec: &ServiceSpec, all: &ClusterVolumeList) -> Vec<String> {
+    let is_read_only = |name: &String| {
+        let mut uses = mounts(spec).iter().filter(|mount| mount.source == *name).peekable();
+        uses.peek().is_some() && uses.all(|mount| mount.read_only)
+    };
+    let volumes = all
+        .volumes
+        .iter()
+        .filter(|volume| volume.services.contains(&spec.name) && !is_read_only(&volume.name));
+    let binds = mounts(spec)
+        .iter()
+        .filter(|mount| mount.r#type == "bind" && !mount.read_only && may_hold_data(&mount.source));
+    volumes
+        .map(|volume| volume.name.clone())
+        .chain(binds.map(|mount| clean_path(&mount.source)))
+        .collect()
+}
+
+/// Chooses a current standby for each of `data` that no standby excludes. It prefers those in
+/// `points`, a value of the label `RESTORE_POINTS`, even if they have fallen behind since.
+pub(super) fn standbys(
+    client: &Client,
+    data: &BTreeSet<String>,
+    points: &str,
+) -> Result<Vec<Standby>, CliError> {
+    let (all, mut chosen) = (crate::cli::client::standbys::fetch(client)?, Vec::<Standby>::new());
+    let mut missing = Vec::new();
+    for name in data {
+        let covering = all.iter().filter(|standby| standby.covers(name));
+        let usable = covering.clone().filter(|standby| {
+            standby.can_copy && (standby.state == "current" || time_in(points, standby).is_some())
+        });
+        let mut excluded = all.iter().flat_map(|standby| &standby.excluded);
+        let remedy = match usable.max_by_key(|standby| time_in(points, standby).is_some()) {
+            _ if chosen.iter().any(|standby| standby.covers(name)) => continue,
+            Some(standby) => {
+                chosen.push(standby.clone());
+                continue;
+            }
+            None if covering.count() > 0 => "see 'skep volume standby ls'".to_owned(),
+            None if excluded.any(|outer| contains(outer, name)) => continue,
+            None => format!("run 'skep volume standby add {}'", argument(name)),
+        };
+        missing.push(format!(
+            "--restore-data needs a current standby of {}: {remedy}",
+            describe(name)
+        ));
+    }
+    if missing.is_empty() { Ok(chosen) } else { Err(plain(missing.join("\n"))) }
+}
+
+/// Creates a restore point with all writes up to this call. Returns its item of `RESTORE_POINTS`.
+pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<String, CliError> {
+    let names = crate::cli::output::standby::names(standby);
+    ctx.print_line(&format!("Creating a restore point of {names}"))?;
+    let failure =
+        || plain(format!("cannot create a restore point of {names}: see 'skep volume standby ls'"));
+    let client = &ctx.client;
+    let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
+    let mut copies =
+        volumes.iter().chain(&binds).filter(|copy| copy.claimed && standby.covers(&copy.name));
+    let service = copies.find_map(|copy| copy.services.first()).ok_or_else(failure)?;
+    let last = history(client, standby)?.last().map(|point| point.number);
+    let (request, start) = (now_micros().to_string(), Instant::now());
+    edit(client, service, &|spec| {
+        drop(spec.labels.insert(POINT_REQUEST.to_owned(), request.clone()))
+    })?;
+    let is_copied = wait_for_round(client, &standby.id, &request, start);
+    edit(client, service, &|spec| drop(spec.labels.remove(POINT_REQUEST)))?;
+    let points = if is_copied? { history(client, standby)? } else { Vec::new() };
+    let point = points
+        .iter()
+        .rfind(|point| Some(point.number) > last && point.reason == Reason::Update.as_str());
+    Ok(format!("{}={},", standby.id, point.ok_or_else(failure)?.time))
+}
+
+fn wait_for_round(
+    client: &Client,
+    id: &str,
+    request: &str,
+    start: Instant,
+) -> Result<bool, CliError> {
+    while start.elapsed().as_secs() < POINT_TIMEOUT_SECS {
+        let is_handled =
+            |standby: &&Standby| standby.id == id && standby.point_requests.contains(request);
+        if let Some(standby) = crate::cli::client::standbys::fetch(client)?.iter().find(is_handled)
+        {
+            // The leader also ends a request by giving up.
+            return Ok(standby
+                .age
+                .is_some_and(|age| u128::from(age) <= start.elapsed().as_nanos()));
+        }
+        pause()?;
+    }
+    Ok(false)
+}
+
+/// The `volume restore` that returns to the standby's item of `points`.
+pub(super) fn plan_restore(
+    client: &Client,
+    standby: &Standby,
+    points: &str,
+) -> Result<Restore, CliError> {
+    let (all, volume) = (history(client, standby)?, first_name(standby).to_owned());
+    let Some(time) =
+        time_in(points, standby).filter(|time| all.iter().any(|point| point.time == *time))
+    else {
+        return Err(plain(format!(
+            "{} has no restore point from the start of this update: 'skep volume history {}' lists \
+             the others",
+            describe(&volume),
+            argument(&volume)
+        )));
+    };
+    let (at, node) = (Some(time.to_owned()), Some(standby.node_id.clone()));
+    Ok(Restore { allow_damaged: false, at, force: true, into: None, node, volume })
+}
+
+pub(super) fn restore(request: &Restore, ctx: &mut Context) -> Result<(), CliError> {
+    let (time, name) = (request.at.as_deref().unwrap_or_default(), argument(&request.volume));
+    ctx.print_error(&format!("Running 'skep volume restore --at {time} {name}'"))?;
+    standby::history::restore(request, ctx)
+}
+
+fn time_in<'a>(points: &'a str, standby: &Standby) -> Option<&'a str> {
+    points.split(',').find_map(|item| item.strip_prefix(&standby.id)?.strip_prefix('='))
+}
+
+fn first_name(standby: &Standby) -> &str {
+    standby.data.first().unwrap_or(&standby.name)
+}
+
+fn history(client: &Client, standby: &Standby) -> Result<Vec<RestorePoint>, CliError> {
+    let path = format!("/skep/restore-points?name={}", encode(first_name(standby)));
+    client.on_node(&standby.node_id).get(&path)
+}

@@ -1,0 +1,149 @@
+//! `compose update`: moves the deployed services to the newest images of their tags.
+//!
+//! ```text
+//! repaired  finishes an earlier update that works by now
+//! plan      finds the outdated services and orders them
+//! images    looks up and pulls their images
+//! updater   applies the plan, and rolls it back
+//! change    writes one service
+//! monitor   decides whether the new tasks work
+//! data      finds the services' data, creates restore points and restores them
+//! ```
+//!
+//! **Invariant:** the write that changes an image also records the previous one in a label. The
+//! update is *unfinished* until that label is removed, so the command may die at any time.
+
+mod change;
+mod data;
+mod images;
+mod monitor;
+mod plan;
+mod repaired;
+mod updater;
+
+use std::io::ErrorKind;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use self::change::Change;
+use self::updater::Updater;
+use crate::cli::args::compose::Update;
+use crate::cli::client::data::feature_level;
+use crate::cli::context::Context;
+use crate::cli::deploy::deployed::Deployed;
+use crate::cli::deploy::spec::key_of;
+use crate::cli::deploy::wait::snapshot::Snapshot;
+use crate::cli::error::{CliError, plain};
+use crate::model::compose_labels::{is_compose, is_one_off};
+use crate::model::engine::service::Service;
+use crate::model::update_labels::{LEVEL, PREVIOUS_IMAGE, RESTORE_POINTS};
+use crate::model::volume::argument;
+
+pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    let _lock = lock(&project.name, ctx)?;
+    let mut before = Snapshot::fetch(&ctx.client, &project.name)?;
+    before
+        .services
+        .retain(|Service { spec, .. }| is_compose(&spec.labels) && !is_one_off(&spec.labels));
+    before.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    repaired::finish(args, &mut before, &mut ctx.for_progress())?;
+    check_request(args, &project.name, &before.services)?;
+    if feature_level(&ctx.client)? < LEVEL {
+        return Err(plain(
+            "the cluster still supports an older release: see 'skep help upgrading'",
+        ));
+    }
+    let changes = plan::changes(args, &before, ctx)?;
+    if changes.is_empty() {
+        return ctx.for_progress().print_line("Nothing to update");
+    }
+    let mut updater = Updater::new(args, &project.name, &before, changes, ctx.for_progress())?;
+    if args.rollback {
+        return updater.run_rollback();
+    }
+    if !args.dry_run {
+        updater.run()?;
+    }
+    let verb = if args.dry_run { "Would update" } else { "Updated" };
+    let mut lines =
+        updater.changes.iter().filter(|change| change.has_new_image()).map(Change::describe);
+    lines.try_for_each(|line| ctx.print_line(&format!("{verb} {line}")))
+}
+
+/// Excludes other updates of the project from this machine, until the socket is closed. They would
+/// take this one for unfinished.
+fn lock(project: &str, ctx: &Context) -> Result<UnixDatagram, CliError> {
+    let name = format!("skep-update-{}-{project:.63}", ctx.client.brief_info()?.swarm.node_id);
+    let bound =
+        SocketAddr::from_abstract_name(name).and_then(|name| UnixDatagram::bind_addr(&name));
+    bound.map_err(|error| match error.kind() {
+        ErrorKind::AddrInUse => {
+            plain(format!("another update of project {project} is running: wait until it ends"))
+        }
+        _ => plain(format!("cannot lock project {project}: {error}")),
+    })
+}
+
+fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(), CliError> {
+    if args.rollback && (args.retry || args.dry_run || !args.services.is_empty()) {
+        return Err(plain(
+            "--rollback cannot be combined with --retry, --dry-run or service names",
+        ));
+    }
+    if args.wait_timeout == 0 {
+        return Err(plain("--wait-timeout must be at least 1"));
+    }
+    let mut keys = args.services.iter().map(String::as_str);
+    let missing = keys.find(|key| services.iter().all(|service| key_of(&service.spec) != *key));
+    if let Some(name) = missing.or(services.is_empty().then_some(project)) {
+        return Err(plain(format!("{name} has no container to update: run 'skep compose up -d'")));
+    }
+    if let Some(held) = services.iter().find(|service| service.is_held()) {
+        return Err(plain(format!(
+            "service {} is held since the cluster was recovered: run 'skep compose up -d' with its \
+             current file",
+            held.spec.name
+        )));
+    }
+    match choices(args, project, services) {
+        None if args.rollback => Err(plain(format!(
+            "project {project} has no unfinished update: to undo a finished one, put the older \
+             tag or digest in the file, and run 'skep compose up -d'"
+        ))),
+        Some(choices) if args.retry && args.restore_data => Err(plain(format!(
+            "--retry cannot restore data that the unfinished update may have migrated: roll back \
+             first, or leave out --restore-data.\n{choices}"
+        ))),
+        Some(choices) if !args.rollback && !args.retry => Err(plain(choices)),
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn is_unfinished(service: &Service) -> bool {
+    service.spec.labels.contains_key(PREVIOUS_IMAGE)
+}
+
+/// The commands that end an unfinished update, if there is one.
+fn choices(args: &Update, project: &str, services: &[Service]) -> Option<String> {
+    let unfinished = services.iter().filter(|service| is_unfinished(service));
+    let names: Vec<&str> = unfinished.map(|service| service.spec.name.as_str()).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let command = format!("skep compose -p {}", argument(project));
+    let keys: String = args.services.iter().map(|key| format!(" {}", argument(key))).collect();
+    let mut text = format!(
+        "The update of {} is unfinished. See '{command} logs'. Fix the cause and run 'up', or choose:\n\
+         Try again with the newest images:\n  {command} update --retry{keys}\n\
+         Return to the previous images, if they can read the current data:\n  {command} update --rollback",
+        names.join(", ")
+    );
+    let points = services.iter().find_map(|service| service.spec.labels.get(RESTORE_POINTS));
+    if let Some(time) = points.and_then(|points| points.split(['=', ',']).nth(1)) {
+        text += &format!(
+            "\nReturn to the previous images and data, and lose the writes since {time}:\n  \
+             {command} update --rollback --restore-data"
+        );
+    }
+    Some(text)
+}

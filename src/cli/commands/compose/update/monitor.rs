@@ -1,0 +1,305 @@
+//! Decides whether the tasks of updated services work, and whether a failure is due to an image.
+
+use std::io::{BufRead as _, BufReader};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{SigSet, Signal};
+
+use super::change::Change;
+use super::images::{NODE_TIMEOUT_SECS, inspect};
+use super::plan::find;
+use crate::base::collections::BTreeSet;
+use crate::base::escape;
+use crate::cli::args::compose::Update;
+use crate::cli::attach::signals::{INTERRUPTED, on_interrupt};
+use crate::cli::client::Client;
+use crate::cli::client::query::Filters;
+use crate::cli::context::{Context, Destination};
+use crate::cli::deploy::apply::hooks;
+use crate::cli::deploy::cluster;
+use crate::cli::deploy::options::Goal;
+use crate::cli::deploy::spec::image_of;
+use crate::cli::deploy::wait::progress::{Progress, describe};
+use crate::cli::deploy::wait::replicas::exit_code;
+use crate::cli::deploy::wait::snapshot::{Snapshot, has_ended, is_periodic, is_running};
+use crate::cli::error::{CliError, error_line, ignore_output_errors, plain, report};
+use crate::cli::output::log_stream::copy_frames;
+use crate::compose::stack::Condition;
+use crate::model::compose_labels::POST_START;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::system::Info;
+use crate::model::engine::task::Task;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A service fails once this many of its tasks have failed without an exit status. One may have
+/// been lost in a power cut.
+const START_FAILURES_MAX: usize = 3;
+
+/// How long the previous images must work. Their dependents may be down meanwhile.
+const ROLLBACK_PERIOD_SECS: u64 = 5;
+
+/// How many lines of a failed task are printed.
+const LOG_LINES: u32 = 10;
+
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// The first signal ends the update at its next wait, but not a rollback. The second one exits. A
+/// hangup does not end it.
+#[expect(clippy::exit, reason = "the main thread may be waiting for a rollback")]
+pub(super) fn handle_signals() -> Result<(), CliError> {
+    ignore_output_errors();
+    SigSet::from(Signal::SIGHUP).thread_block().map_err(|error| CliError::Input(error.into()))?;
+    on_interrupt(Box::new(|_, _| {
+        if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
+            std::process::exit(INTERRUPTED.into());
+        }
+        report(error_line("Ending the update; press Ctrl-C again to leave it unfinished"));
+    }))
+}
+
+pub(super) fn is_interrupted() -> bool {
+    IS_INTERRUPTED.load(Ordering::Relaxed)
+}
+
+/// Sleeps between two polls. Fails after a signal.
+pub(super) fn pause() -> Result<(), CliError> {
+    std::thread::sleep(POLL_INTERVAL);
+    if is_interrupted() { Err(plain("the update was interrupted")) } else { Ok(()) }
+}
+
+struct Watched {
+    spec: ServiceSpec,
+    progress: Progress,
+    /// The service's tasks from before its write.
+    earlier: Vec<Task>,
+    /// The IDs of its running tasks, and since when they are ready.
+    ready: Option<(Vec<String>, Instant)>,
+    /// The IDs of its new tasks that have failed. The manager may delete them.
+    failed: BTreeSet<String>,
+    has_run_hooks: bool,
+}
+
+pub(super) struct Monitor<'a> {
+    project: &'a str,
+    timeout_secs: u64,
+    /// How long tasks must work.
+    period_secs: u64,
+    /// A rollback tolerates crashes until the timeout, and ignores the first signal.
+    is_rollback: bool,
+    services: Vec<Watched>,
+    /// The service that made [`Self::wait`] fail.
+    pub failed: Option<String>,
+}
+
+impl<'a> Monitor<'a> {
+    pub(super) const fn new(project: &'a str, args: &Update) -> Self {
+        let (timeout_secs, period_secs) = (args.wait_timeout, args.monitor);
+        Self {
+            project,
+            timeout_secs,
+            period_secs,
+            is_rollback: false,
+            services: Vec::new(),
+            failed: None,
+        }
+    }
+
+    pub(super) fn for_rollback(project: &'a str, args: &Update) -> Self {
+        let period_secs = args.monitor.min(ROLLBACK_PERIOD_SECS);
+        Self { period_secs, is_rollback: true, ..Self::new(project, args) }
+    }
+
+    /// Call this before the service gets `spec`.
+    pub(super) fn add(&mut self, client: &Client, spec: &ServiceSpec) -> Result<(), CliError> {
+        let filters = Filters::default().with("service", &spec.name);
+        self.services.push(Watched {
+            spec: spec.clone(),
+            progress: Progress::new(Goal::Healthy, true, None, &Snapshot::default()),
+            earlier: client.get(&filters.append_to("/tasks")?)?,
+            ready: None,
+            failed: BTreeSet::new(),
+            has_run_hooks: false,
+        });
+        Ok(())
+    }
+
+    /// Waits until all added services work.
+    pub(super) fn wait(&mut self, ctx: &mut Context) -> Result<(), CliError> {
+        let start = Instant::now();
+        loop {
+            let is_late = start.elapsed().as_secs() >= self.timeout_secs;
+            match Snapshot::fetch(&ctx.client, self.project) {
+                Ok(snapshot) if self.step(&snapshot, is_late, ctx)? => return Ok(()),
+                // The daemon or the router may be restarting.
+                Err(error) if is_late => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+            pause().or_else(|error| if self.is_rollback { Ok(()) } else { Err(error) })?;
+        }
+    }
+
+    fn step(
+        &mut self,
+        snapshot: &Snapshot,
+        is_late: bool,
+        ctx: &mut Context,
+    ) -> Result<bool, CliError> {
+        let mut is_done = true;
+        for watched in &mut self.services {
+            let name = watched.spec.name.clone();
+            let service = find(snapshot, &name).filter(|service| !service.spec.stopped);
+            let service =
+                service.ok_or_else(|| plain(format!("service {name} was stopped or removed")))?;
+            let ready_secs = watched.ready_secs(service, snapshot);
+            let mut failure = watched.failure(service, snapshot).filter(|_| !self.is_rollback);
+            if watched.progress.satisfies(Condition::Started)
+                && !std::mem::replace(&mut watched.has_run_hooks, true)
+            {
+                let result = hooks::run(ctx, &service.spec, POST_START, &watched.earlier);
+                failure = failure.or(result.err().map(|error| error.to_string()));
+            }
+            if is_late && ready_secs.is_none() {
+                let (limit, state) = (self.timeout_secs, &watched.progress.summary);
+                failure
+                    .get_or_insert(format!("not ready after {limit} s (--wait-timeout): {state}"));
+            }
+            if let Some(cause) = failure {
+                return Err(plain(format!("service {}: {cause}", self.failed.insert(name))));
+            }
+            is_done &= ready_secs >= Some(self.period_secs);
+        }
+        Ok(is_done)
+    }
+}
+
+impl Watched {
+    /// How long the service has been ready with the same tasks.
+    fn ready_secs(&mut self, service: &Service, snapshot: &Snapshot) -> Option<u64> {
+        // The monitor has its own time limits, so it does not advance the progress's clock.
+        self.progress.step(0, service, snapshot);
+        let is_complete = self.progress.satisfies(Condition::Completed)
+            && (service.job_status.is_some()
+                || is_periodic(service)
+                || tasks(service, snapshot).all(has_ended));
+        if service.runs().is_some() || is_complete {
+            return Some(u64::MAX);
+        }
+        let is_ready = self.progress.satisfies(Condition::Healthy)
+            && service.job_status.is_none()
+            && !snapshot.has_outdated(service);
+        let running = tasks(service, snapshot).filter(|task| is_running(task));
+        let ids: Vec<String> = running.map(|task| task.id.clone()).collect();
+        self.ready = match self.ready.take() {
+            None => Some((ids, Instant::now())),
+            ready => ready.filter(|(previous, _)| *previous == ids),
+        }
+        .filter(|_| is_ready);
+        self.ready.as_ref().map(|(_, since)| since.elapsed().as_secs())
+    }
+
+    fn failure(&mut self, service: &Service, snapshot: &Snapshot) -> Option<String> {
+        if image_of(&service.spec) != image_of(&self.spec) {
+            return Some("it was rolled back, or another client has changed its image".to_owned());
+        }
+        let newest = self.earlier.iter().max_by_key(|task| &task.created_at);
+        let is_server = service.job_status.is_none()
+            && !is_periodic(service)
+            && (self.earlier.iter().any(is_running)
+                || newest.is_some_and(|task| task.status.state == "shutdown"));
+        let is_earlier = |task: &Task| self.earlier.iter().any(|earlier| earlier.id == task.id);
+        for task in tasks(service, snapshot) {
+            let has_failed = match task.status.state.as_str() {
+                _ if is_earlier(task) => false,
+                _ if task.status.unhealthy => return Some("its health check fails".to_owned()),
+                "complete" if is_server => return Some("it has exited with status 0".to_owned()),
+                "failed" | "rejected" => {
+                    self.failed.insert(task.id.clone());
+                    // A paused update may start no further task.
+                    let is_paused =
+                        service.update_status.iter().any(|update| update.state == "paused");
+                    exit_code(task).is_some()
+                        || (is_paused
+                            && tasks(service, snapshot)
+                                .all(|other| is_earlier(other) || has_ended(other)))
+                        || self.failed.len() >= START_FAILURES_MAX
+                }
+                _ => false,
+            };
+            if has_failed {
+                return Some(describe(task, service));
+            }
+        }
+        None
+    }
+}
+
+fn tasks<'a>(service: &'a Service, snapshot: &'a Snapshot) -> impl Iterator<Item = &'a Task> {
+    snapshot.tasks.iter().filter(|task| task.service_id == service.id)
+}
+
+/// Why no image would work now: the service or a dependency lacks its node.
+pub(super) fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> Option<String> {
+    for service in change.needs.iter().filter_map(|name| find(snapshot, name)) {
+        let is_wanted = |task: &&Task| {
+            !has_ended(task) && !matches!(&*task.desired_state, "shutdown" | "remove")
+        };
+        for task in tasks(service, snapshot).filter(is_wanted) {
+            if task.status.state == "pending" && !task.status.err.is_empty() {
+                return Some(describe(task, service));
+            }
+            // The leader may not have noticed yet.
+            let node = client.on_node(&task.node_id);
+            if !task.node_id.is_empty()
+                && node.get_within::<Info>("/info?skipNodeWarnings=1", NODE_TIMEOUT_SECS).is_err()
+            {
+                return Some(format!("the node of service {} does not respond", service.spec.name));
+            }
+        }
+    }
+    None
+}
+
+/// Whether a failed service has had its new image on a node, and no outage explains the failure.
+pub(super) fn is_image_at_fault(
+    client: &Client,
+    project: &str,
+    change: &Change,
+) -> Result<bool, CliError> {
+    let all: Vec<Task> = cluster::list(client, "/tasks", project)?;
+    let image = image_of(&change.new);
+    let has_tried = |task: &Task| {
+        task.service_id == change.id
+            && (is_running(task) || has_ended(task))
+            && task.spec.container_spec.iter().any(|container| container.image == image)
+            && inspect(&client.on_node(&task.node_id), image).is_some()
+    };
+    Ok(outage(client, change, &Snapshot::fetch(client, project)?).is_none()
+        && all.iter().any(has_tried))
+}
+
+/// Prints the last lines that the service's new image has logged. `compose logs` omits them after a
+/// rollback.
+pub(super) fn print_log(ctx: &Context, change: &Change) -> Result<(), CliError> {
+    let filters = Filters::default().with("service", change.name());
+    let all: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
+    let containers = all.iter().filter_map(|task| Some((task, task.spec.container_spec.as_ref()?)));
+    let updated = containers.filter(|(_, container)| container.image == image_of(&change.new));
+    let last = updated.max_by_key(|(task, _)| (task.status.state == "failed", &task.created_at));
+    let Some((task, container)) = last else { return Ok(()) };
+    let path = format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", task.id);
+    let log =
+        ctx.client.follow(&path, NODE_TIMEOUT_SECS, Duration::from_secs(NODE_TIMEOUT_SECS))?;
+    let (mut log, ctx) = (BufReader::new(log), &mut ctx.redirected(Destination::Stderr));
+    let quote = |line: &[u8]| {
+        format!("  | {}\n", escape::single_line(String::from_utf8_lossy(line).trim_end()))
+    };
+    if container.tty {
+        return log
+            .split(b'\n')
+            .map_while(Result::ok)
+            .try_for_each(|line| ctx.print(&quote(&line)));
+    }
+    copy_frames(&mut log, ctx, true, |line| quote(line).into_bytes())
+}

@@ -1,0 +1,188 @@
+//! Turns the flags of `run` and `create` into a project with one service, through a Compose document.
+
+use serde_json::{Value, json};
+
+use crate::cli::args::run::ContainerFlags;
+use crate::cli::client::{Client, container_path};
+use crate::cli::deploy::one_off::definition::{KEY, mark_binds_local, translate};
+use crate::cli::deploy::spec::container;
+use crate::cli::error::{CliError, plain};
+use crate::cli::input::environment;
+use crate::cli::parse::{mount, value};
+use crate::compose::stack::{Service, Stack};
+use crate::model::compose_labels::{CONFIG_FILES, STANDALONE};
+use crate::model::engine::container::ContainerInspect;
+use crate::model::engine::container_spec::Mount;
+use crate::model::volume::is_anonymous;
+
+/// `words` has the image and the command.
+pub(super) fn stack(
+    client: &Client,
+    project: &str,
+    flags: &ContainerFlags,
+    words: &[String],
+) -> Result<Stack, CliError> {
+    let name = flags.name.as_deref().unwrap_or(project);
+    let mut service = json!({ "image": words[0], "container_name": name, "restart": "no" });
+    copy_flags(flags, &mut service);
+    convert_flags(flags, &words[1..], &mut service)?;
+    let mut root = json!({});
+    add_networks(flags, &mut service, &mut root)?;
+    let mut stack = translate(project, service, root)?;
+    let service = &mut stack.services[0];
+    service.spec.labels.remove(CONFIG_FILES);
+    service.spec.labels.insert(STANDALONE.to_owned(), "true".to_owned());
+    for network in &mut service.spec.task_template.networks {
+        network.aliases.retain(|it| it != KEY || it == name);
+    }
+    complete_mounts(client, flags, service)?;
+    Ok(stack)
+}
+
+/// Sets the keys that have the syntax of their flags.
+fn copy_flags(flags: &ContainerFlags, service: &mut Value) {
+    let texts = [
+        ("cpu_shares", &flags.cpu_shares),
+        ("cpus", &flags.cpus),
+        ("domainname", &flags.domainname),
+        ("healthcheck.test", &flags.health_cmd),
+        ("healthcheck.interval", &flags.health_interval),
+        ("healthcheck.retries", &flags.health_retries),
+        ("healthcheck.start_period", &flags.health_start_period),
+        ("healthcheck.timeout", &flags.health_timeout),
+        ("hostname", &flags.hostname),
+        ("ipc", &flags.ipc),
+        ("logging.driver", &flags.log_driver),
+        ("mem_limit", &flags.memory),
+        ("mem_reservation", &flags.memory_reservation),
+        ("oom_score_adj", &flags.oom_score_adj),
+        ("pid", &flags.pid),
+        ("pids_limit", &flags.pids_limit),
+        ("platform", &flags.platform),
+        ("restart", &flags.restart),
+        ("shm_size", &flags.shm_size),
+        ("stop_signal", &flags.stop_signal),
+        ("user", &flags.user),
+        ("working_dir", &flags.workdir),
+    ];
+    let lists = [
+        ("extra_hosts", &flags.add_host),
+        ("cap_add", &flags.cap_add),
+        ("cap_drop", &flags.cap_drop),
+        ("devices", &flags.device),
+        ("device_cgroup_rules", &flags.device_cgroup_rule),
+        ("dns", &flags.dns),
+        ("dns_opt", &flags.dns_option),
+        ("dns_search", &flags.dns_search),
+        ("expose", &flags.expose),
+        ("group_add", &flags.group_add),
+        ("labels", &flags.label),
+        ("ports", &flags.publish),
+        ("security_opt", &flags.security_opt),
+        ("sysctls", &flags.sysctl),
+        ("tmpfs", &flags.tmpfs),
+        ("volumes", &flags.volume),
+    ];
+    let switches = [
+        ("init", flags.init),
+        ("stdin_open", flags.interactive),
+        ("healthcheck.disable", flags.no_healthcheck),
+        ("privileged", flags.privileged),
+        ("read_only", flags.read_only),
+        ("tty", flags.tty),
+    ];
+    let mut set =
+        |path: &str, value| *path.split('.').fold(&mut *service, |it, key| &mut it[key]) = value;
+    texts.iter().filter(|it| it.1.is_some()).for_each(|(key, text)| set(key, json!(text)));
+    lists.iter().filter(|it| !it.1.is_empty()).for_each(|(key, list)| set(key, json!(list)));
+    switches.iter().filter(|it| it.1).for_each(|(key, _)| set(key, json!(true)));
+}
+
+fn convert_flags(
+    flags: &ContainerFlags,
+    command: &[String],
+    service: &mut Value,
+) -> Result<(), CliError> {
+    service["command"] = json!(command);
+    service["entrypoint"] = json!(flags.entrypoint.as_ref().map(|it| [it]));
+    service["environment"] = json!(environment::merge(&flags.env_file, &flags.env)?);
+    service["stop_grace_period"] = json!(flags.stop_timeout.map(|it| format!("{it}s")));
+    for option in &flags.log_opt {
+        let (key, value) = option.split_once('=').unwrap_or((option, ""));
+        service["logging"]["options"][key] = json!(value);
+    }
+    for text in &flags.ulimit {
+        let limit =
+            value::ulimit(text).map_err(|it| plain(format!("invalid --ulimit {text:?}: {it}")))?;
+        service["ulimits"][limit.name] = json!({ "soft": limit.soft, "hard": limit.hard });
+    }
+    Ok(())
+}
+
+fn add_networks(
+    flags: &ContainerFlags,
+    service: &mut Value,
+    root: &mut Value,
+) -> Result<(), CliError> {
+    let first = flags.network.first().map_or("bridge", String::as_str);
+    if matches!(first, "bridge" | "default" | "host" | "none") || first.contains(':') {
+        if flags.network.len() > 1
+            || flags.ip.is_some()
+            || flags.ip6.is_some()
+            || !flags.network_alias.is_empty()
+        {
+            return Err(plain(format!(
+                "the network {first} allows no --ip, --network-alias or second network: use one \
+                 from 'skep network create'"
+            )));
+        }
+        service["network_mode"] = json!(first);
+        return Ok(());
+    }
+    for name in &flags.network {
+        root["networks"][name] = json!({ "external": true });
+        service["networks"][name] = json!({ "aliases": flags.network_alias });
+    }
+    service["networks"][first]["ipv4_address"] = json!(flags.ip);
+    service["networks"][first]["ipv6_address"] = json!(flags.ip6);
+    Ok(())
+}
+
+/// Adds `--mount` and `--volumes-from`.
+fn complete_mounts(
+    client: &Client,
+    flags: &ContainerFlags,
+    service: &mut Service,
+) -> Result<(), CliError> {
+    let mounts = &mut container(&mut service.spec).mounts;
+    for text in &flags.mount {
+        mounts.push(
+            mount::parse(text).map_err(|it| plain(format!("invalid --mount {text:?}: {it}")))?,
+        );
+    }
+    mark_binds_local(client, service);
+    let mounts = &mut container(&mut service.spec).mounts;
+    for text in flags.volumes_from.iter().rev() {
+        let (other, mode) = text.split_once(':').unwrap_or((text, "rw"));
+        for point in client.get::<ContainerInspect>(&container_path(other, "json"))?.mounts {
+            if point.r#type == "tmpfs" || mounts.iter().any(|it| it.target == point.destination) {
+                continue;
+            }
+            // No manager knows where such a volume is.
+            if point.r#type == "volume" && (is_anonymous(&point.name) || point.name.is_empty()) {
+                let target = point.destination;
+                return Err(plain(format!("cannot share {target} of {other}: use 'skep cp'")));
+            }
+            let source = if point.name.is_empty() { point.source } else { point.name };
+            let (target, read_only) = (point.destination, !point.rw || mode == "ro");
+            mounts.push(Mount {
+                r#type: point.r#type,
+                source,
+                target,
+                read_only,
+                ..<_>::default()
+            });
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! `run`, `create`, `start --attach` and `rm`.
+//!
+//! Such a container is the only service of the project `run-NAME`. With `--rm` it is a one-off job.
+
+mod definition;
+mod removal;
+
+use std::io::IsTerminal;
+
+use crate::cli::args::container::{Attach, Start};
+use crate::cli::args::run::{ContainerFlags, Create, Run};
+use crate::cli::attach;
+use crate::cli::client::{Client, container_path, data, services};
+pub(super) use crate::cli::commands::run::removal::prune;
+pub(super) use crate::cli::commands::run::removal::remove;
+use crate::cli::context::{Context, Destination};
+use crate::cli::deploy::one_off::definition::{KEY, check_name, make_one_off, share_volumes};
+use crate::cli::deploy::one_off::{self, Session, fail, project_of};
+use crate::cli::deploy::options::{DeployOptions, parse_pull_policy};
+use crate::cli::deploy::{cluster, deploy};
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::age::now_micros;
+use crate::compose::stack::Service as Wanted;
+use crate::model::compose_labels::{AUTO_REMOVE, AWAIT_CLIENT, is_compose};
+use crate::model::container::LEVEL;
+use crate::model::engine::container::ContainerInspect;
+use crate::model::engine::service::Service;
+use crate::model::engine::stream::DETAIL_SERVICE;
+use crate::model::engine::task::Task;
+
+/// Docker's exit status if the command itself has failed.
+const NOT_STARTED: u8 = 125;
+
+/// A longer container name is shortened in the name of its service.
+const PROJECT_NAME_BYTES_MAX: usize = 40;
+
+pub(super) fn create(args: &Create, ctx: &mut Context) -> Result<(), CliError> {
+    let project = project_name(&args.flags);
+    let service = write(ctx, &project, &args.flags, &args.words, &|it| it.spec.stopped = true)?;
+    ctx.print_line(
+        &ctx.client.get::<ContainerInspect>(&container_path(&service.spec.name, "json"))?.id,
+    )
+}
+
+pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
+    let service = write_for_run(args, ctx).map_err(|error| fail(error, NOT_STARTED))?;
+    let session = Session {
+        detach: args.detach,
+        remove: args.rm,
+        quiet: args.flags.quiet,
+        detach_keys: args.detach_keys.clone(),
+        sig_proxy: args.sig_proxy,
+        failure_status: NOT_STARTED,
+    };
+    one_off::run(ctx, &service, &session)
+}
+
+fn write_for_run(args: &Run, ctx: &mut Context) -> Result<Service, CliError> {
+    let flags = &args.flags;
+    if args.rm && flags.restart.as_ref().is_some_and(|it| it != "no") {
+        return Err(plain("--rm cannot be combined with --restart"));
+    }
+    if flags.tty && flags.interactive && !args.detach && !std::io::stdin().is_terminal() {
+        return Err(plain("the input device is not a TTY: omit -t"));
+    }
+    let adjust = |service: &mut Wanted| {
+        if args.rm {
+            share_volumes(service, None);
+            make_one_off(&mut service.spec, true);
+        }
+        if !args.detach {
+            service.spec.labels.insert(AWAIT_CLIENT.to_owned(), "0".to_owned());
+        }
+    };
+    if !args.rm || flags.name.is_some() {
+        return write(ctx, &project_name(flags), flags, &args.words, &adjust);
+    }
+    // Claims outlive a service under its name, so these names are reused.
+    one_off::with_free_name(&mut || {
+        let services: Vec<Service> = ctx.client.get("/services")?;
+        let mut names = (1..=services.len() + 1).map(|number| format!("run{number}"));
+        let free = names.find(|name| services.iter().all(|it| project_of(it) != name));
+        write(ctx, &free.unwrap_or_default(), flags, &args.words, &adjust)
+    })
+}
+
+fn project_name(flags: &ContainerFlags) -> String {
+    let Some(name) = &flags.name else { return format!("run-{:x}", now_micros()) };
+    let mut short = name.to_lowercase().replace('.', "-");
+    short.truncate(short.floor_char_boundary(PROJECT_NAME_BYTES_MAX));
+    if short == *name && name.ends_with(char::is_alphanumeric) {
+        return format!("run-{name}");
+    }
+    format!("run-{short}-{:08x}", crc32fast::hash(name.as_bytes()))
+}
+
+/// Deploys the container's project, and returns its service.
+fn write(
+    ctx: &Context,
+    project: &str,
+    flags: &ContainerFlags,
+    words: &[String],
+    adjust: &dyn Fn(&mut Wanted),
+) -> Result<Service, CliError> {
+    let client = &ctx.client;
+    check_level(client)?;
+    flags.name.iter().try_for_each(|name| check_name(client, name))?;
+    let mut stack = definition::stack(client, project, flags, words)?;
+    adjust(&mut stack.services[0]);
+    let options = DeployOptions {
+        resolve_image: parse_pull_policy(flags.pull.as_deref())?,
+        with_registry_auth: true,
+        ..DeployOptions::default()
+    };
+    deploy(&mut ctx.redirected(Destination::Nowhere), stack, &options)?;
+    client.get(&format!("/services/{project}_{}", KEY))
+}
+
+fn check_level(client: &Client) -> Result<(), CliError> {
+    // On a worker, this request fails with the right advice.
+    client.get_text("/nodes")?;
+    if data::feature_level(client)? >= LEVEL {
+        return Ok(());
+    }
+    Err(plain(format!(
+        "this command needs feature level {LEVEL}: upgrade all nodes, then run 'skep upgrade \
+         --finalize'"
+    )))
+}
+
+/// The service of a container that is its only one.
+fn service_of(client: &Client, container: &ContainerInspect) -> Result<Service, CliError> {
+    let id = container.config.labels.get(DETAIL_SERVICE).map_or("", String::as_str);
+    let service: Service = client.get(&format!("/services/{id}"))?;
+    let (name, mode) = (&service.spec.name, &service.spec.mode);
+    let count = mode.replicated.as_ref().and_then(|it| it.replicas);
+    match count.or(mode.replicated_job.as_ref().and_then(|it| it.total_completions)) {
+        _ if !is_compose(&service.spec.labels) => Err(plain(format!(
+            "the container belongs to service {name}: use the commands of 'skep service'"
+        ))),
+        Some(1) => Ok(service),
+        _ => Err(plain(format!(
+            "the container is one of several of service {name}: use the commands of 'skep compose'"
+        ))),
+    }
+}
+
+pub(super) fn start_attached(args: &Start, ctx: &mut Context) -> Result<(), CliError> {
+    let [name] = &args.containers[..] else {
+        return Err(plain("--attach and --interactive work with only one container"));
+    };
+    let inspected: ContainerInspect = ctx.client.get(&container_path(name, "json"))?;
+    let mut container = inspected.id.clone();
+    if !inspected.state.running {
+        check_level(&ctx.client)?;
+        let service = service_of(&ctx.client, &inspected)?;
+        if service.is_held() || service.spec.labels.contains_key(AUTO_REMOVE) {
+            return Err(plain(format!("{name} cannot start as it is: create it again")));
+        }
+        let earlier: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(&service))?;
+        services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
+            let start = spec.task_template.force_update.wrapping_add(1);
+            (spec.stopped, spec.task_template.force_update) = (false, start);
+            spec.labels.insert(AWAIT_CLIENT.to_owned(), start.to_string());
+            Ok(true)
+        })?;
+        let session = Session { failure_status: NOT_STARTED, ..Session::default() };
+        container = one_off::wait_for_start(ctx, &service, &earlier, &session, &|| false)?;
+    }
+    let (detach_keys, no_stdin) = (args.detach_keys.clone(), !args.interactive);
+    attach::run(&Attach { detach_keys, no_stdin, sig_proxy: None, container }, ctx)
+}

@@ -1,0 +1,51 @@
+//! Runs the `post_start` and `pre_stop` hooks of a service.
+//!
+//! As in Compose, the command that starts or stops a container runs them. A crash, a reboot or a
+//! failover does not.
+
+use crate::cli::args::exec::Exec;
+use crate::cli::attach::exec;
+use crate::cli::client::query::Filters;
+use crate::cli::context::Context;
+use crate::cli::deploy::wait::snapshot::is_running;
+use crate::cli::error::{CliError, plain};
+use crate::cli::json;
+use crate::model::engine::exec::ExecCreate;
+use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::task::Task;
+
+/// Runs the hooks in `label` in each running task that is not among `earlier`.
+pub(crate) fn run(
+    ctx: &mut Context,
+    spec: &ServiceSpec,
+    label: &str,
+    earlier: &[Task],
+) -> Result<(), CliError> {
+    let Some(text) = spec.labels.get(label) else { return Ok(()) };
+    let filters = Filters::default().with("service", &spec.name).with("desired-state", "running");
+    let mut tasks: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
+    tasks.retain(|task| is_running(task) && earlier.iter().all(|it| it.id != task.id));
+    for task in tasks {
+        for hook in json::decode::<Vec<ExecCreate>>(text)? {
+            let request = Exec {
+                words: [vec![task.id.clone()], hook.cmd].concat(),
+                env: hook.env,
+                privileged: hook.privileged,
+                user: Some(hook.user),
+                workdir: Some(hook.working_dir),
+                ..Exec::default()
+            };
+            exec::run(&request, ctx).map_err(|error| {
+                let key = label.trim_start_matches("skep.");
+                plain(format!("a {key} hook of service {} has failed: {error}", spec.name))
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// A failure is only reported, because it must not keep the user from stopping the service.
+pub(crate) fn before_stop(ctx: &mut Context, spec: &ServiceSpec) -> Result<(), CliError> {
+    let result = run(ctx, spec, crate::model::compose_labels::PRE_STOP, &[]);
+    result.or_else(|error| ctx.print_error(&format!("WARNING: {error}")))
+}

@@ -1,0 +1,129 @@
+//! Writes a plan to the cluster.
+
+mod addresses;
+pub(crate) mod files;
+pub(crate) mod hooks;
+pub(crate) mod project_files;
+pub(crate) mod rollout;
+mod standbys;
+pub(crate) mod stop;
+pub(crate) mod volumes;
+
+use self::rollout::{Observer, Rollout};
+use super::options::{DeployOptions, Goal};
+use super::plan::payloads::PayloadPlan;
+use super::plan::services::ServicePlan;
+use super::plan::{Plan, kill_switch_note};
+use super::spec::{container, stack_of};
+use super::wait::wait_until_stopped;
+use crate::base::collections::BTreeMap;
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::compose::stack::Defaults;
+use crate::model::engine::Created;
+
+pub(super) fn apply(
+    ctx: &mut Context,
+    mut plan: Plan,
+    options: &DeployOptions,
+    observer: Observer<'_>,
+) -> Result<(), CliError> {
+    if let Some(files) = &options.files {
+        project_files::store(&plan.stack, files, ctx)?;
+    }
+    plan.owners.drain(..).try_for_each(|owner| share_network(owner, ctx))?;
+    if plan.addresses.is_empty() {
+        create_networks(ctx, &plan)?;
+    }
+    let secrets = write_payloads(ctx, &plan.secrets)?;
+    let configs = write_payloads(ctx, &plan.configs)?;
+    for service in &mut plan.services {
+        let container = container(&mut service.desired.spec);
+        for secret in &mut container.secrets {
+            secrets.get(&secret.secret_name).inspect(|id| secret.secret_id.clone_from(id));
+        }
+        for config in &mut container.configs {
+            configs.get(&config.config_name).inspect(|id| config.config_id.clone_from(id));
+        }
+    }
+    // A renamed service takes over the ports and volumes of the removed one.
+    plan.prune.iter().try_for_each(|service| service.apply(ctx))?;
+    let pruned = |id: &str| plan.prune.iter().any(|service| service.id == id);
+    if !plan.prune.is_empty() {
+        wait_until_stopped(ctx, &plan.stack, pruned)?;
+    }
+    files::copy(&plan.data, ctx)?;
+    for claim in &plan.data.claims {
+        let claimed = ctx.client.post("/skep/bind-claims", claim);
+        claimed.map_err(failed_to("claim", "bind source", &claim.path))?;
+    }
+    if !plan.addresses.is_empty() {
+        addresses::detach(&plan.addresses, ctx, &plan.stack)?;
+        create_networks(ctx, &plan)?;
+        addresses::attach(&plan.addresses, &ctx.client, &mut plan.services)?;
+    }
+    // The services that run need their standbys even if another has failed.
+    let rollout = Rollout::new(&plan, options).run(ctx, observer);
+    let standbys = standbys::apply(&plan.services, ctx);
+    if let (Err(_), Err(error)) = (&rollout, &standbys) {
+        ctx.print_error(&format!("WARNING: {error}"))?;
+    }
+    rollout.and(standbys)?;
+    plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
+}
+
+fn create_networks(ctx: &mut Context, plan: &Plan) -> Result<(), CliError> {
+    for network in &plan.networks {
+        ctx.print_line(&format!("Creating network {}", network.name))?;
+        let created = ctx.client.post("/networks/create", network);
+        created.map_err(failed_to("create", "network", &network.name))?;
+    }
+    Ok(())
+}
+
+/// Returns the IDs of the new objects by name.
+fn write_payloads(
+    ctx: &mut Context,
+    plan: &PayloadPlan,
+) -> Result<BTreeMap<String, String>, CliError> {
+    let kind = plan.kind;
+    let mut ids = BTreeMap::new();
+    for spec in &plan.create {
+        ctx.print_line(&format!("Creating {kind} {}", spec.name))?;
+        let created = ctx.client.post_json::<Created>(&format!("/{kind}s/create"), spec);
+        ids.insert(spec.name.clone(), created.map_err(failed_to("create", kind, &spec.name))?.id);
+    }
+    for payload in &plan.relabel {
+        ctx.print_line(&format!("Updating {kind} {}", payload.spec.name))?;
+        let path = format!("/{kind}s/{}/update?version={}", payload.id, payload.version.index);
+        ctx.client.post(&path, &payload.spec).map_err(failed_to(
+            "update",
+            kind,
+            &payload.spec.name,
+        ))?;
+    }
+    Ok(ids)
+}
+
+/// Adds the object, and the way to continue, to the error of a write.
+pub(crate) fn failed_to(verb: &str, kind: &str, name: &str) -> impl FnOnce(CliError) -> CliError {
+    let operation = format!("failed to {verb} {kind} {name}");
+    move |error| {
+        CliError::Coded(error.code().error(format!(
+            "{operation}: {error}\nFix the cause, and run the command again to complete it."
+        )))
+    }
+}
+
+/// Writes an owner, and waits until it is healthy, so that a member finds its tunnel up.
+fn share_network(owner: ServicePlan, ctx: &mut Context) -> Result<(), CliError> {
+    // `run` hides the other output of its deploy.
+    let name = owner.name();
+    ctx.print_error(&format!("Restarting service {name} once, to share its network"))?;
+    kill_switch_note(&owner).iter().try_for_each(|note| ctx.print_error(note))?;
+    let stack = stack_of(&owner.desired.spec.labels).unwrap_or_default().to_owned();
+    let plan =
+        Plan { stack, defaults: Defaults::Compose, services: vec![owner], ..Plan::default() };
+    let options = DeployOptions { goal: Goal::Healthy, ..DeployOptions::default() };
+    Rollout::new(&plan, &options).run(ctx, &mut |_| Ok(true))
+}

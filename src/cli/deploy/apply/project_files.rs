@@ -1,0 +1,64 @@
+//! Gives the managers the files that `compose up` has read, so that a project outlives its machine.
+
+use std::path::Path;
+
+use crate::base::base64;
+use crate::cli::client::encode;
+use crate::cli::context::Context;
+use crate::cli::deploy::load::LoadOptions;
+use crate::cli::error::CliError;
+use crate::compose::load::STANDARD_INPUT;
+use crate::compose::project::{Files, Project};
+use crate::compose::translate::clean;
+use crate::model::engine::project::{FILES_BYTES_MAX, ProjectFile, ProjectFiles};
+
+pub(crate) fn path(project: &str) -> String {
+    format!("/skep/project-files?name={}", encode(project))
+}
+
+/// A project that comes from standard input has no files.
+pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
+    if load.files.iter().any(|it| it == STANDARD_INPUT) {
+        return ProjectFiles::default();
+    }
+    let relative = |name: &String| {
+        let path = clean(&std::path::absolute(name).unwrap_or_default());
+        path.strip_prefix(&project.directory).unwrap_or(&path).display().to_string()
+    };
+    let flags = [
+        ("-p", Vec::from_iter(load.name.clone())),
+        ("-f", load.files.iter().map(relative).collect()),
+        ("--env-file", load.env_files.iter().map(relative).collect()),
+        ("--profile", load.profiles.clone()),
+        ("--project-directory", load.project_directory.iter().map(|_| ".".to_owned()).collect()),
+    ];
+    let mut options = Vec::new();
+    for (flag, values) in flags {
+        values.into_iter().for_each(|value| options.extend([flag.to_owned(), value]));
+    }
+    let file = |path: &Path, bytes: &[u8]| ProjectFile {
+        path: path.display().to_string(),
+        data: base64::encode(bytes),
+        is_executable: load.host.is_executable(path),
+    };
+    let files = load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)).collect();
+    ProjectFiles { directory: project.directory.display().to_string(), options, files }
+}
+
+/// Replaces the stored files. A failure is only a warning, because the services do not need them.
+pub(crate) fn store(name: &str, project: &ProjectFiles, ctx: &mut Context) -> Result<(), CliError> {
+    if project.files.iter().map(|it| it.data.len() / 4 * 3).sum::<usize>() > FILES_BYTES_MAX {
+        ctx.print_error(&format!(
+            "WARNING: the managers do not keep this project's files, which exceed {} KiB: keep a copy on another machine",
+            FILES_BYTES_MAX >> 10
+        ))?;
+        return store(name, &ProjectFiles::default(), ctx);
+    }
+    match ctx.client.post(&path(name), project) {
+        // A manager of an older release keeps no files.
+        Err(error) if !error.is_not_found() => ctx.print_error(&format!(
+            "WARNING: cannot update the managers' copy of the project's files: {error}"
+        )),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,144 @@
+//! Adds the standbys that a file asks for. A deploy never removes one, because that deletes data.
+//!
+//! If the data itself is on the node that the file names, the standby goes to another node.
+
+use std::time::{Duration, Instant};
+
+use crate::cli::client::data::feature_level;
+use crate::cli::client::standbys::{PATH, fetch};
+use crate::cli::context::Context;
+use crate::cli::deploy::plan::services::ServicePlan;
+use crate::cli::deploy::spec::mounts;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::standby::{
+    explain_exclusions, explain_lease, warn_if_no_failover, warn_if_stalled,
+};
+use crate::compose::stack::Standby;
+use crate::model::engine::node::Node;
+use crate::model::engine::standby as json;
+use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Settings};
+
+/// How long a deploy waits for the scheduler to claim the data.
+const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
+    apply_exclusions(services, ctx)?;
+    let requested = || services.iter().flat_map(|it| &it.desired.standbys);
+    if requested().next().is_none() || ctx.client.get::<Vec<Node>>("/nodes")?.len() < 2 {
+        return Ok(());
+    }
+    add_requested(services, ctx)?;
+    let mut ours = fetch(&ctx.client)?;
+    ours.retain(|standby| requested().any(|it| standby.covers(&it.request.name)));
+    ours.iter().try_for_each(|it| warn_if_no_failover(it, ctx))
+}
+
+fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
+    let (start, mut applied) = (Instant::now(), Vec::new());
+    for Standby { request, .. } in services.iter().flat_map(|it| &it.desired.standbys) {
+        let (name, mut request) = (&request.name, request.clone());
+        let mut existing = fetch(&ctx.client)?;
+        if let Some(other) = existing.iter().find(|it| it.excluded.contains(name)) {
+            ctx.print_line(&format!("Adding {name} to the standby of {}", other.name))?;
+            (request.name, request.include) =
+                (other.data.first().cloned().unwrap_or_default(), vec![name.clone()]);
+            (request.node, request.settings) = (other.node_id.clone(), other.settings.clone());
+            ctx.client.post(PATH, &request).map_err(after_deploy)?;
+            continue;
+        }
+        existing.retain(|it| {
+            it.covers(name) && it.state != "removing" && !it.node_name.ends_with("(removed)")
+        });
+        if let Some((first, settings)) = applied
+            .iter()
+            .find(|(first, _): &&(&String, _)| existing.iter().any(|it| it.covers(first)))
+        {
+            if *settings != request.settings {
+                ctx.print_error(&format!(
+                    "WARNING: {name} is copied together with {first}, whose standby settings apply"
+                ))?;
+            }
+            continue;
+        }
+        existing.iter().try_for_each(|it| warn_if_stalled(it, ctx))?;
+        applied.push((name, request.settings.clone()));
+        let wanted = Settings::from(&request.settings);
+        let wanted = Settings { max_age: Some(wanted.max_age()), ..wanted };
+        existing.retain(|it| {
+            request.node.is_empty()
+                || [&it.node_id, &it.node_name, &it.holder_id, &it.holder_name]
+                    .contains(&&request.node)
+        });
+        if existing.first().is_some_and(|it| it.can_copy && Settings::from(&it.settings) == wanted)
+        {
+            continue;
+        }
+        let Some(holder) = await_claim(name, start, ctx)? else {
+            ctx.print_error(&format!("WARNING: {name} has no standby, because no task has claimed it: deploy again once a service writes to it ('skep service run' starts a scheduled job)"))?;
+            continue;
+        };
+        // The scheduler may have put the data itself on the node that the file names.
+        if [&holder.node_id, &holder.node_name].contains(&&request.node) {
+            request.node.clear();
+        }
+        ctx.print_line(&format!(
+            "{} standby of {name}",
+            if existing.is_empty() { "Creating" } else { "Updating" }
+        ))?;
+        ctx.client.post(PATH, &request).map_err(after_deploy)?;
+        let (delay, mut added) = (request.settings.failover_after, fetch(&ctx.client)?);
+        added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
+        added.first().map_or(Ok(()), |it| explain_exclusions(it, ctx))?;
+        if existing.first().and_then(|it| it.settings.failover_after) != delay {
+            added.retain(|it| it.failover_obstacle.is_empty());
+            added.first().map_or(Ok(()), |it| explain_lease(it, ctx))?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds the stack's standbys again, so that they exclude the mounts with `standby: false`.
+fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
+    let labels = services.iter().flat_map(|service| &service.desired.spec.labels);
+    let names = Vec::from_iter(labels.filter(|it| it.0.starts_with(LABEL_EXCLUDE)).map(|it| it.1));
+    if names.is_empty() || feature_level(&ctx.client)? < EXCLUSION_LEVEL {
+        return Ok(());
+    }
+    for json::Standby { data, node_id: node, settings, state, excluded, node_name, .. } in
+        fetch(&ctx.client)?
+    {
+        let is_ours = |name: &&String| {
+            services.iter().flat_map(|it| mounts(&it.desired.spec)).any(|it| it.source == **name)
+        };
+        let mut kept = data.iter().filter(|name| !names.contains(name));
+        let is_due = state != "removing"
+            && !node_name.ends_with("(removed)")
+            && names.iter().any(|it| !excluded.contains(it));
+        if let Some(name) = kept.find(is_ours).filter(|_| is_due).cloned() {
+            let request = json::StandbyRequest { name, node, settings, ..<_>::default() };
+            ctx.client.post(PATH, &request).map_err(after_deploy)?;
+        }
+    }
+    Ok(())
+}
+
+fn await_claim(
+    name: &str,
+    start: Instant,
+    ctx: &Context,
+) -> Result<Option<ClusterVolume>, CliError> {
+    loop {
+        let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
+        let claimed = volumes.into_iter().chain(binds).find(|it| it.name == name && it.claimed);
+        if claimed.is_some() || start.elapsed() > CLAIM_WAIT_MAX {
+            return Ok(claimed);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn after_deploy(error: impl std::fmt::Display) -> CliError {
+    plain(format!("{error}\nThe services are deployed. Fix the cause, and deploy again."))
+}

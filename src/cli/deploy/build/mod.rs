@@ -1,0 +1,244 @@
+//! Builds the images of a stack with a program on this machine, and loads them into the cluster.
+//!
+//! A loaded image carries the builder's image IDs in a label. If a build returns the same IDs,
+//! nothing is exported or sent.
+//!
+//! All platforms are built under the image's own tag, so the builder keeps no other tags. Docker's
+//! containerd store drops an image that loses its tag, so each export directly follows its build.
+//! For the same reason, a base image from another service is built again for each platform.
+//!
+//! skep also sets the image's date, so its ID differs from the builder's. No registry is asked for
+//! an image that is named `PROJECT-SERVICE` because its service has no `image`.
+
+mod bases;
+mod builder;
+mod cache_keys;
+mod layout;
+
+use self::bases::Base;
+use self::builder::Builder;
+use self::layout::Layout;
+use super::options::{BuildPolicy, DeployOptions};
+use super::spec::{container, image_of};
+use crate::base::collections::BTreeMap;
+use crate::cli::client::{Client, Payload, encode};
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::age::{now_micros, parse_micros};
+use crate::cli::output::progress_bar::ProgressBar;
+use crate::cli::output::pull_progress;
+use crate::compose::stack::{Build, ResolveImage, Service, Stack};
+use crate::model::engine::image::ImageInspect;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::{ServiceCheck, ServiceSpec};
+use crate::model::image::platform::Platform;
+use crate::model::image::reference::Reference;
+
+/// The image label with the builder's ID for each platform.
+const LABEL_BUILD: &str = "skep.build";
+
+/// Builds what `options` asks for, and marks the services whose images come from a build.
+pub(crate) fn run(
+    ctx: &mut Context,
+    stack: &mut Stack,
+    options: &DeployOptions,
+) -> Result<(), CliError> {
+    let (mut builder, mut built) = (None, BTreeMap::new());
+    for service in
+        dependencies_first(stack).into_iter().filter(|it| !options.skipped.contains(&it.spec.name))
+    {
+        let (image, Some(build)) = (tag(service), &service.build) else { continue };
+        if built.get(&image).is_some_and(|first| first != build) {
+            let name = &service.spec.name;
+            ctx.print_error(&format!("WARNING: {name} uses another service's build of {image}: give it its own image name"))?;
+        }
+        if built.contains_key(&image) || !is_due(&ctx.client, service, build, options)? {
+            continue;
+        }
+        let platforms = platforms(&ctx.client, stack, &image, build)?;
+        let names: Vec<_> = platforms.iter().map(Platform::to_string).collect();
+        let verb = if options.dry_run { "Would build" } else { "Building" };
+        ctx.print_line(&format!("{verb} image {image} for {}", names.join(", ")))?;
+        ctx.flush()?;
+        if !options.dry_run {
+            let builder = *builder.insert(builder.map_or_else(Builder::find, Ok)?);
+            let bases = bases::of(stack, service);
+            build_and_load(ctx, builder, service, build, &platforms, &bases)
+                .map_err(|error| plain(format!("cannot build {image}: {error}")))?;
+        }
+        built.insert(image, build.clone());
+    }
+    for service in &mut stack.services {
+        service.is_rebuilt = built.contains_key(&tag(service));
+        service.is_built |= service.is_rebuilt;
+    }
+    Ok(())
+}
+
+/// A Dockerfile may start from the image of a service that it depends on.
+fn dependencies_first(stack: &Stack) -> Vec<&Service> {
+    let (mut rest, mut sorted): (Vec<&Service>, _) = (stack.services.iter().collect(), Vec::new());
+    while !rest.is_empty() {
+        let is_left = |name: &String| rest.iter().any(|it| it.spec.name == *name);
+        let has_contexts = |service: &&Service| {
+            !service.build.iter().flat_map(|build| &build.context_services).any(is_left)
+        };
+        let is_ready = |service: &&Service| {
+            has_contexts(service)
+                && !service.depends_on.iter().any(|dependency| is_left(&dependency.service))
+        };
+        let next = rest.iter().position(is_ready).or_else(|| rest.iter().position(has_contexts));
+        sorted.push(rest.remove(next.unwrap_or(0)));
+    }
+    sorted
+}
+
+fn tag(service: &Service) -> String {
+    let name = image_of(&service.spec);
+    Reference::parse(name).map_or_else(|_| name.to_owned(), |it| it.with_default_tag().to_string())
+}
+
+fn is_due(
+    client: &Client,
+    service: &Service,
+    build: &Build,
+    options: &DeployOptions,
+) -> Result<bool, CliError> {
+    let (image, may_build) = (tag(service), options.build != BuildPolicy::Never);
+    if options.build == BuildPolicy::Always || (build.is_forced && may_build) {
+        return match image.contains('@') {
+            true => Err(plain(format!("cannot build {image}: remove the digest from its name"))),
+            false => Ok(true),
+        };
+    }
+    if image_of(&check(client, service)?.spec).contains('@') {
+        return Ok(false);
+    }
+    if service.is_built && !may_build {
+        return Err(plain(format!("no node has the image {image}: omit --no-build")));
+    }
+    if service.is_built
+        || !may_build
+        || options.resolve_image.or(service.resolve_image) == Some(ResolveImage::Never)
+    {
+        return Ok(may_build);
+    }
+    // As in Compose, a named image is pulled if its registry has it.
+    let client = client.with_registry_auth(registry_auth::header(&image)?.as_deref());
+    Ok(client.get_text(&format!("/distribution/{}/json", encode(&image))).is_err())
+}
+
+/// The nodes that the service's constraints admit, and the cluster's digest for its tag.
+fn check(client: &Client, service: &Service) -> Result<ServiceCheck, CliError> {
+    let mut spec = ServiceSpec { name: service.spec.name.clone(), ..ServiceSpec::default() };
+    spec.task_template.placement.clone_from(&service.spec.task_template.placement);
+    container(&mut spec).image = tag(service);
+    client.post_json("/skep/services/check?replace=1&presentImage=never", &spec)
+}
+
+/// The platforms that the file names, or else those of the nodes that may run the image.
+fn platforms(
+    client: &Client,
+    stack: &Stack,
+    image: &str,
+    build: &Build,
+) -> Result<Vec<Platform>, CliError> {
+    let mut platforms = build.platforms.clone();
+    let nodes: Vec<Node> = client.get("/nodes")?;
+    for service in stack.services.iter().filter(|it| tag(it) == image) {
+        let admitted = check(client, service)?.nodes;
+        let nodes =
+            nodes.iter().filter(|it| build.platforms.is_empty() && admitted.contains(&it.id));
+        platforms
+            .extend(nodes.filter_map(|it| Platform::parse(&it.description.platform.architecture)));
+    }
+    platforms.sort_by_key(Platform::to_string);
+    platforms.dedup();
+    if platforms.is_empty() {
+        return Err(plain(format!(
+            "cannot build {image}: no node satisfies its constraints; correct them, or set build.platforms"
+        )));
+    }
+    Ok(platforms)
+}
+
+fn build_and_load(
+    ctx: &mut Context,
+    builder: Builder,
+    service: &Service,
+    build: &Build,
+    platforms: &[Platform],
+    bases: &[Base<'_>],
+) -> Result<(), CliError> {
+    let (image, mut layout) = (tag(service), Layout::create()?);
+    let inspect = |name: &str| match ctx.client.get(&format!("/images/{}/json", encode(name))) {
+        Err(error) if error.is_not_found() => Ok(ImageInspect::default()),
+        found => found,
+    };
+    // Another manager may have a newer image under the tag.
+    let labels = inspect(image_of(&check(&ctx.client, service)?.spec))?.config.labels;
+    let loaded: Vec<_> = labels.get(LABEL_BUILD).map_or("", String::as_str).split(',').collect();
+    let directory = layout.directory();
+    let correct_architecture = |id: String, build: &Build, image: &str, platform: &Platform| {
+        if !builder.has_other_architecture(&id, platform) {
+            return Ok(id);
+        }
+        let mut uncached = build.clone();
+        uncached.flags.push("--no-cache".to_owned());
+        builder.build(&uncached, image, platform, directory)
+    };
+    let build_one = |platform: &Platform| -> Result<String, CliError> {
+        for base in bases {
+            let platform = base.platform.as_ref().unwrap_or(platform);
+            let is_allowed =
+                base.build.platforms.is_empty() || base.build.platforms.contains(platform);
+            if !is_allowed
+                || !(base.is_context || builder.may_have_other_platform(&base.image, platform))
+            {
+                continue;
+            }
+            let id = builder.build(base.build, &base.image, platform, directory)?;
+            correct_architecture(id, base.build, &base.image, platform)?;
+        }
+        builder.build(build, &image, platform, directory)
+    };
+    let export = |id: String, platform: &Platform| -> Result<_, CliError> {
+        let id = correct_architecture(id, build, &image, platform)?;
+        builder.export(&id, &mut |archive| layout.read(archive))
+    };
+    let (mut ids, mut changed) = (Vec::new(), Vec::new());
+    for (index, platform) in platforms.iter().enumerate() {
+        let id = build_one(platform)?;
+        let is_changed = loaded.get(index) != Some(&id.as_str());
+        changed.push(is_changed.then(|| export(id.clone(), platform)).transpose()?);
+        ids.push(id);
+    }
+    if ids == loaded {
+        return ctx.print_line(&format!("Image {image} is up to date"));
+    }
+    let mut exports = Vec::new();
+    for ((exported, id), platform) in changed.into_iter().zip(&mut ids).zip(platforms) {
+        exports.push(if let Some(exported) = exported {
+            exported
+        } else {
+            // The builder restores an unchanged platform from its cache.
+            *id = build_one(platform)?;
+            export(id.clone(), platform)?
+        });
+    }
+    // A deploy never goes back to an older image, but a build from the cache has its old date.
+    let previous = parse_micros(&inspect(&image)?.created).unwrap_or(0);
+    let created = now_micros().max(previous + 1_000_000);
+    for (mut exported, platform) in exports.into_iter().zip(platforms) {
+        exported.set_metadata(created, (LABEL_BUILD, &ids.join(",")));
+        layout.add(exported, &image, platform)?;
+    }
+    let mut reader = ProgressBar::new("Sending", None).reader(layout.archive()?);
+    let archive = Payload::Tar { reader: &mut reader, source_name: "the built image" };
+    pull_progress::render(
+        ctx.client.stream("POST", "/images/load?quiet=1", archive)?.body,
+        ctx,
+        false,
+    )
+}

@@ -1,0 +1,72 @@
+//! The objects of the cluster that a stack command works with.
+
+use crate::cli::client::query::Filters;
+use crate::cli::client::{Client, data};
+use crate::cli::error::CliError;
+use crate::compose::stack::LABEL_NAMESPACE;
+use crate::model::engine::network::NetworkResource;
+use crate::model::engine::node::Node;
+use crate::model::engine::reflect::Reflect;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+
+/// The state against which a deploy is planned.
+#[derive(Debug, Default)]
+pub(crate) struct Cluster {
+    pub nodes: Vec<Node>,
+    pub services: Vec<Service>,
+    pub networks: Vec<NetworkResource>,
+    pub volumes: Vec<ClusterVolume>,
+    /// The claimed bind sources.
+    pub binds: Vec<ClusterVolume>,
+    /// The tasks of the stack.
+    pub tasks: Vec<Task>,
+    pub feature_level: u32,
+}
+
+impl Cluster {
+    pub(crate) fn fetch(client: &Client, stack: &str) -> Result<Self, CliError> {
+        let nodes = client.get("/nodes")?;
+        let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
+        Ok(Self {
+            nodes,
+            services: client.get("/services")?,
+            networks: client.get("/networks")?,
+            volumes,
+            binds,
+            tasks: list(client, "/tasks", stack)?,
+            feature_level: data::feature_level(client)?,
+        })
+    }
+
+    pub(crate) fn service(&self, name: &str) -> Option<&Service> {
+        self.services.iter().find(|service| service.spec.name == name)
+    }
+
+    pub(crate) fn network(&self, name: &str) -> Option<&NetworkResource> {
+        self.networks.iter().find(|network| network.name == name)
+    }
+
+    pub(crate) fn node(&self, id: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    pub(crate) fn copies(&self, volume: &str) -> impl Iterator<Item = &ClusterVolume> {
+        self.volumes.iter().filter(move |copy| copy.name == volume)
+    }
+}
+
+/// The filter value that selects the objects of a stack.
+pub(crate) fn label_filter(stack: &str) -> String {
+    format!("{LABEL_NAMESPACE}={stack}")
+}
+
+/// The objects of a stack in the list at `path`.
+pub(crate) fn list<T: Reflect + Default>(
+    client: &Client,
+    path: &str,
+    stack: &str,
+) -> Result<Vec<T>, CliError> {
+    client.get(&Filters::default().with("label", &label_filter(stack)).append_to(path)?)
+}

@@ -1,0 +1,163 @@
+//! Runs the Compose loader on this machine's files, and prints its diagnostics.
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use crate::base::collections::BTreeMap;
+use crate::base::escape;
+use crate::cli::error::{CliError, error_line, plain};
+use crate::compose::diagnostic::{Diagnostic, Diagnostics};
+use crate::compose::load::{self as loader, STANDARD_INPUT, limits};
+use crate::compose::print::Format;
+use crate::compose::project::{Files, Project};
+use crate::compose::stack::{Defaults, Stack};
+use crate::compose::translate::{clean, translate};
+
+/// The errors, and the warnings, that are printed. A last line says that there are more.
+const PRINTED_MAX: usize = 50;
+
+/// Longer diagnostics are shortened to this many bytes.
+const LINE_BYTES_MAX: usize = 1000;
+
+/// The flags that select and configure Compose files.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoadOptions {
+    /// The files. `-` is standard input.
+    pub files: Vec<String>,
+    /// The stack's name, which overrides the name in the files.
+    pub name: Option<String>,
+    /// The values of `--env-file`.
+    pub env_files: Vec<String>,
+    /// The values of `--profile`.
+    pub profiles: Vec<String>,
+    /// The services that the command names.
+    pub services: Vec<String>,
+    /// The value of `--project-directory`.
+    pub project_directory: Option<String>,
+    /// Whether `--skip-interpolation` is given.
+    pub skip_interpolation: bool,
+    pub skip_consistency: bool,
+    /// The command deploys nothing, so it needs no service's `env_file`.
+    pub skip_service_files: bool,
+    /// A document that was made from flags, and stands for the file `-`.
+    pub document: Option<String>,
+    pub host: Rc<HostFiles>,
+}
+
+/// The file system of this machine.
+#[derive(Debug, Default)]
+pub(crate) struct HostFiles {
+    /// The regular files that were read. A pipe may hold what the user keeps off all disks.
+    pub read: RefCell<BTreeMap<PathBuf, Vec<u8>>>,
+}
+
+impl Files for HostFiles {
+    fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        let bytes = read_limited(File::open(path)?, limit)?;
+        if path.is_file() && !path.starts_with("/dev") {
+            self.read.borrow_mut().insert(clean(path), bytes.clone());
+        }
+        Ok(bytes)
+    }
+
+    fn is_executable(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|it| it.is_file() && it.mode() & 0o111 != 0)
+    }
+}
+
+fn read_limited(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Splits the values of `-c`, each a comma-separated list as in Docker.
+pub(crate) fn split_files(lists: &[String]) -> Vec<String> {
+    lists.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect()
+}
+
+/// Translates a project, prints its warnings, and returns its errors as one.
+pub(crate) fn to_stack(
+    project: &Project,
+    host: &HostFiles,
+    defaults: Defaults,
+) -> Result<Stack, CliError> {
+    let (stack, diagnostics) = translate(project, host, defaults);
+    report(diagnostics).map(|()| stack)
+}
+
+/// Loads a project, prints its warnings, and returns its errors as one.
+pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
+    let files = options.files.clone();
+    let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
+        0 => None,
+        _ if options.document.is_some() => options.document.clone().map(String::into_bytes),
+        1 => Some(read_limited(io::stdin(), limits::FILE_BYTES_MAX).map_err(CliError::Input)?),
+        _ => return Err(plain("standard input can be read only once: name the file \"-\" once")),
+    };
+    let working_directory = std::env::current_dir()
+        .map_err(|error| plain(format!("cannot determine the working directory: {error}")))?;
+    // A variable that is not UTF-8 counts as unset.
+    let environment = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    let host = &*options.host;
+    let options = loader::Options {
+        project_directory: options
+            .project_directory
+            .as_ref()
+            .map(|it| clean(&working_directory.join(it))),
+        services: options.services.clone(),
+        working_directory,
+        environment,
+        files,
+        standard_input,
+        name: options.name.clone(),
+        env_files: options.env_files.clone(),
+        profiles: options.profiles.clone(),
+        skip_interpolation: options.skip_interpolation,
+        skip_consistency: options.skip_consistency,
+        skip_service_files: options.skip_service_files,
+        is_from_flags: options.document.is_some(),
+    };
+    let (project, diagnostics) = loader::load(&options, host);
+    report(diagnostics)?;
+    project.ok_or_else(|| plain("cannot load the Compose files"))
+}
+
+/// Prints the warnings to standard error, and returns the errors as one.
+pub(crate) fn report(diagnostics: Diagnostics) -> Result<(), CliError> {
+    for line in format_diagnostics(&diagnostics.warnings, "warnings") {
+        error_line(&format!("WARNING: {line}"))?;
+    }
+    let errors = format_diagnostics(&diagnostics.errors, "errors");
+    let error = if diagnostics.found_no_file { CliError::NoComposeFile } else { CliError::Plain };
+    if errors.is_empty() { Ok(()) } else { Err(error(errors.join("\n"))) }
+}
+
+fn format_diagnostics(diagnostics: &[Diagnostic], noun: &str) -> Vec<String> {
+    let line = |diagnostic: &Diagnostic| {
+        let mut text = diagnostic.to_string();
+        if text.len() > LINE_BYTES_MAX {
+            text.replace_range(text.floor_char_boundary(LINE_BYTES_MAX).., "...");
+        }
+        escape::single_line(&text).into_owned()
+    };
+    let mut formatted: Vec<String> = diagnostics.iter().take(PRINTED_MAX).map(line).collect();
+    if diagnostics.len() > PRINTED_MAX {
+        formatted.push(format!("only the first {PRINTED_MAX} {noun} are shown"));
+    }
+    formatted
+}
+
+pub(crate) fn parse_format(text: Option<&str>) -> Result<Format, CliError> {
+    match text {
+        None | Some("yaml") => Ok(Format::Yaml),
+        Some("json") => Ok(Format::Json),
+        Some(other) => Err(plain(format!("unknown format {other:?}: use yaml or json"))),
+    }
+}

@@ -1,0 +1,110 @@
+//! Defines the service of a single container.
+
+use serde_json::{Value, json};
+
+use crate::cli::client::{Client, container_path};
+use crate::cli::deploy::load::LoadOptions;
+use crate::cli::deploy::select::load_stack;
+use crate::cli::deploy::spec::{SLOT, container, is_unnamed};
+use crate::cli::error::{CliError, plain};
+use crate::compose::load::STANDARD_INPUT;
+use crate::compose::stack::{LABEL_NAMESPACE, Service, Stack};
+use crate::model::compose_labels::{
+    AUTO_REMOVE, DEPENDS_ON, ONE_OFF, POST_START, PRE_STOP, is_compose,
+};
+use crate::model::engine::container::ContainerInspect;
+use crate::model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
+use crate::model::engine::task::Task;
+use crate::model::host_path::may_hold_data;
+use crate::model::volume::LABEL_PINNED;
+
+/// The service's name in a document that was made from flags.
+pub(crate) const KEY: &str = "container";
+
+/// Translates a Compose document with one service, so that flags and keys have the same syntax. As
+/// in Docker, a named volume belongs to no project.
+pub(crate) fn translate(project: &str, service: Value, mut root: Value) -> Result<Stack, CliError> {
+    let volumes = service["volumes"].as_array().into_iter().flatten();
+    for (source, _) in volumes.filter_map(|it| it.as_str()?.split_once(':')) {
+        if !source.contains('/') && !source.starts_with(['.', '~']) {
+            root["volumes"][source] = json!({ "name": source });
+        }
+    }
+    root["services"][KEY] = service;
+    let files = LoadOptions {
+        files: vec![STANDARD_INPUT.to_owned()],
+        name: Some(project.to_owned()),
+        document: Some(root.to_string().replace('$', "$$")),
+        ..LoadOptions::default()
+    };
+    let mut stack = load_stack(files, &[])?.1;
+    let spec = &mut stack.services[0].spec;
+    let name = spec.name.clone();
+    for mount in container(spec).mounts.iter_mut().filter(|it| !is_unnamed(it, &name)) {
+        mount.volume_options.iter_mut().for_each(|it| drop(it.labels.remove(LABEL_NAMESPACE)));
+    }
+    Ok(stack)
+}
+
+/// Lets the paths of all binds mean the user's machine. Over ssh, an absolute path is that of a node.
+pub(crate) fn mark_binds_local(client: &Client, service: &mut Service) {
+    for mount in container(&mut service.spec).mounts.iter().filter(|_| !client.is_remote()) {
+        if mount.r#type == "bind" && may_hold_data(&mount.source) {
+            service.local_paths.push(mount.source.clone().into());
+        }
+    }
+}
+
+/// Turns a service into a job with one task. With `auto_remove`, the leader removes it afterwards.
+pub(crate) fn make_one_off(spec: &mut ServiceSpec, auto_remove: bool) {
+    container(spec).labels.insert(ONE_OFF.to_owned(), "True".to_owned());
+    spec.labels.insert(ONE_OFF.to_owned(), "True".to_owned());
+    spec.labels.retain(|key, _| ![DEPENDS_ON, POST_START, PRE_STOP].contains(&key.as_str()));
+    spec.labels.extend(auto_remove.then(|| (AUTO_REMOVE.to_owned(), "true".to_owned())));
+    let once = ReplicatedJob { max_concurrent: Some(1), total_completions: Some(1) };
+    spec.mode = ServiceMode { replicated_job: Some(once), ..ServiceMode::default() };
+    (spec.update_config, spec.rollback_config) = (None, None);
+}
+
+/// Gives the job the volumes of the service's first replica. As in Compose, unnamed ones are new.
+pub(crate) fn share_volumes(job: &mut Service, replica: Option<&Task>) {
+    let (name, mode) = (job.spec.name.clone(), &job.spec.mode);
+    let shares_one =
+        replica.iter().flat_map(|it| &it.spec.container_spec).any(|it| is_compose(&it.labels));
+    let has_copies = mode.replicated_job.is_none()
+        && mode.replicated.iter().all(|it| it.replicas > Some(1) && !shares_one);
+    let mut node = None;
+    for mount in container(&mut job.spec).mounts.iter_mut().filter(|it| it.r#type != "tmpfs") {
+        if is_unnamed(mount, &name) {
+            mount.source.clear();
+        } else if mount.source.contains(SLOT) {
+            mount.source = mount.source.replace(SLOT, "1");
+        } else if has_copies && replica.is_some() {
+            // Each node has its own copy, and the job must not claim one.
+            node = replica.map(|task| &task.node_id);
+            match &mut mount.volume_options {
+                Some(options) => {
+                    drop(options.labels.insert(LABEL_PINNED.to_owned(), "false".to_owned()))
+                }
+                None => job.shared_binds |= job.local_paths.is_empty(),
+            }
+        }
+    }
+    let placement = job.spec.task_template.placement.get_or_insert_default();
+    placement.constraints.extend(node.map(|id| format!("node.id=={id}")));
+}
+
+/// Checks that a new container can have this name.
+pub(crate) fn check_name(client: &Client, name: &str) -> Result<(), CliError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    if !name.starts_with(|c: char| c.is_ascii_alphanumeric()) || !name.chars().all(is_allowed) {
+        return Err(plain(format!("invalid container name {name:?}: use letters, digits and _.-")));
+    }
+    match client.get::<ContainerInspect>(&container_path(name, "json")) {
+        Ok(found) if found.name.trim_start_matches('/') == name => Err(plain(format!(
+            "the container name {name:?} is already in use: choose another, or run 'skep rm -f {name}'"
+        ))),
+        Ok(_) | Err(CliError::Daemon { status: 400 | 404, .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}

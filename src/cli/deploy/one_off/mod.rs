@@ -1,0 +1,195 @@
+//! Starts the container of `run` or `compose run`, attaches to it, and removes it.
+
+pub(crate) mod definition;
+
+use std::time::{Duration, Instant};
+
+use super::cluster;
+use super::spec::{image_of, stack_of};
+use super::wait::progress::describe;
+use super::wait::replicas::{container_id, exit_code};
+use super::wait::snapshot::{has_ended, is_running};
+use super::wait::wait_until_stopped;
+use crate::cli::args::container::Attach;
+use crate::cli::attach::{self, signals};
+use crate::cli::context::{Context, Destination};
+use crate::cli::error::{CliError, ignore_not_found, plain, report};
+use crate::model::engine::service::Service;
+use crate::model::engine::task::{LocalTasks, Task};
+use crate::model::engine::volume::BindClaim;
+use crate::model::error_code::ErrorCode;
+use crate::model::image::reference::strip_digest;
+use crate::model::local_data::DataLabels;
+
+/// The interval of the checks for a start is a tenth of the time waited, within these limits.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a task may wait with an error, such as "no suitable node", before the command fails.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the node may take to delete a removed container. The command then ends without it.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The attempts at a name, which a concurrent command may take first. Then the command fails.
+const NAME_ATTEMPTS_MAX: u32 = 16;
+
+/// What the command does with its container.
+#[derive(Default)]
+pub(crate) struct Session {
+    pub detach: bool,
+    /// Remove the container after its exit.
+    pub remove: bool,
+    /// Do not mention a pull.
+    pub quiet: bool,
+    pub detach_keys: Option<String>,
+    pub sig_proxy: Option<bool>,
+    /// The command's exit status if the container does not start, or if the connection breaks.
+    pub failure_status: u8,
+}
+
+/// Repeats `write` while a concurrent command takes the name that it has chosen.
+pub(crate) fn with_free_name(
+    write: &mut dyn FnMut() -> Result<Service, CliError>,
+) -> Result<Service, CliError> {
+    for _ in 1..NAME_ATTEMPTS_MAX {
+        match write() {
+            Err(error) if error.code() == ErrorCode::AlreadyExists => {}
+            result => return result,
+        }
+    }
+    write()
+}
+
+/// Follows the container of a service that was just created. Removes it if it does not start.
+pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Result<(), CliError> {
+    let started = signals::deferred(|it| wait_for_start(ctx, service, &[], session, it));
+    let container = started.inspect_err(|_| report(remove(ctx, service)))?;
+    if session.detach {
+        return ctx.print_line(&container);
+    }
+    let (detach_keys, sig_proxy) = (session.detach_keys.clone(), session.sig_proxy);
+    let request = Attach { detach_keys, sig_proxy, no_stdin: false, container };
+    match attach::run(&request, ctx) {
+        Err(CliError::Detached) => Ok(()),
+        // These can mean a broken connection. With `--rm`, the leader removes the container later.
+        Err(CliError::Status(status @ (126 | 255))) if !has_exited_with(ctx, service, status) => {
+            let text = format!(
+                "the connection to container {0:.12} broke, and it may still run: see 'skep wait {0:.12}'",
+                request.container
+            );
+            Err(fail(plain(text), session.failure_status))
+        }
+        result @ (Ok(()) | Err(CliError::Status(_) | CliError::Output(_))) if session.remove => {
+            report(remove(ctx, service));
+            result
+        }
+        result => result,
+    }
+}
+
+/// Waits a moment for the managers to learn of the exit.
+fn has_exited_with(ctx: &Context, service: &Service, status: u8) -> bool {
+    let start = Instant::now();
+    while start.elapsed() < EXIT_REPORT_TIMEOUT {
+        let tasks: Vec<Task> =
+            cluster::list(&ctx.client, "/tasks", project_of(service)).unwrap_or_default();
+        if tasks.iter().any(|it| it.service_id == service.id && exit_code(it) == Some(status)) {
+            return true;
+        }
+        std::thread::sleep(POLL_INTERVAL_MIN);
+    }
+    false
+}
+
+pub(crate) fn project_of(service: &Service) -> &str {
+    stack_of(&service.spec.labels).unwrap_or_default()
+}
+
+/// Prints the error, and makes `status` the command's exit status.
+pub(crate) fn fail(error: CliError, status: u8) -> CliError {
+    report(Err(error));
+    CliError::Status(status)
+}
+
+/// Returns the container's ID once a task other than the `earlier` ones has started.
+pub(crate) fn wait_for_start(
+    ctx: &mut Context,
+    service: &Service,
+    earlier: &[Task],
+    session: &Session,
+    is_interrupted: &dyn Fn() -> bool,
+) -> Result<String, CliError> {
+    let (start, mut stuck_since, mut quiet) = (Instant::now(), None, session.quiet);
+    loop {
+        if is_interrupted() {
+            return Err(CliError::Status(signals::INTERRUPTED));
+        }
+        let mut tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(service))?;
+        tasks.retain(|task| {
+            task.service_id == service.id && earlier.iter().all(|it| it.id != task.id)
+        });
+        if let Some(task) = tasks.iter().find(|it| is_running(it) || exit_code(it).is_some()) {
+            return Ok(container_id(task).clone());
+        }
+        let troubled = tasks.iter().find(|it| has_ended(it) || !it.status.err.is_empty());
+        stuck_since = (troubled.is_some() || tasks.is_empty())
+            .then(|| stuck_since.unwrap_or_else(Instant::now));
+        let is_stuck = stuck_since.is_some_and(|it| it.elapsed() >= PENDING_TIMEOUT);
+        match troubled {
+            Some(task) if has_ended(task) || is_stuck => {
+                return Err(fail(
+                    plain(describe(task, service)),
+                    start_failure_status(&task.status.err).unwrap_or(session.failure_status),
+                ));
+            }
+            None if is_stuck => {
+                return Err(fail(
+                    plain("the container was removed or stopped"),
+                    session.failure_status,
+                ));
+            }
+            Some(_) | None => {}
+        }
+        if tasks.iter().any(|it| it.status.pull.is_some()) && !std::mem::replace(&mut quiet, true) {
+            ctx.print_error(&format!("Pulling {}", strip_digest(image_of(&service.spec))))?;
+        }
+        std::thread::sleep((start.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+    }
+}
+
+/// The shell's statuses for a program that is missing or cannot run. runc reports both only as text.
+fn start_failure_status(error: &str) -> Option<u8> {
+    let cause = error.split_once("exec: ")?.1;
+    Some(if cause.contains("not found") || cause.contains("no such file") { 127 } else { 126 })
+}
+
+/// Removes the service and its claims on binds, and waits until its node has deleted the container.
+pub(crate) fn remove(ctx: &Context, service: &Service) -> Result<(), CliError> {
+    let (client, project) = (&ctx.client, project_of(service));
+    let tasks: Vec<Task> = cluster::list(client, "/tasks", project)?;
+    ignore_not_found(client.delete(&format!("/services/{}", service.id)))?;
+    wait_until_stopped(&mut ctx.redirected(Destination::Nowhere), project, |id| id == service.id)?;
+    // The next deploy finds the binds by their content.
+    for path in DataLabels::read(&service.spec.labels).binds {
+        let claim = BindClaim { path, service: service.spec.name.clone(), node_id: String::new() };
+        match client.post("/skep/bind-claims", &claim) {
+            // A concurrent command has taken the name.
+            Err(CliError::Daemon { status: 409, .. }) => {}
+            result => drop(result?),
+        }
+    }
+    let (is_own, start) = (|task: &Task| task.service_id == service.id, Instant::now());
+    for node in tasks.iter().filter(|it| is_own(it)).map(|it| client.on_node(&it.node_id)) {
+        while start.elapsed() < CLEANUP_TIMEOUT
+            && node
+                .get_within::<LocalTasks>("/skep/tasks", 2)
+                .is_ok_and(|it| it.tasks.iter().any(is_own))
+        {
+            std::thread::sleep(POLL_INTERVAL_MIN);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! Chooses the image of each service of a deploy.
+//!
+//! | Policy    | `stack deploy`                           | `compose up`                            |
+//! |-----------|------------------------------------------|-----------------------------------------|
+//! | `Always`  | The registry's                           | The registry's                          |
+//! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
+//! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
+
+use super::services::ServicePlan;
+use crate::base::collections::BTreeMap;
+use crate::cli::args::image::Pull;
+use crate::cli::client::{Client, encode};
+use crate::cli::context::Context;
+use crate::cli::deploy::options::DeployOptions;
+use crate::cli::deploy::spec::{container, image_of};
+use crate::cli::error::{CliError, plain, report};
+use crate::cli::images::{self, Lookup, pull};
+use crate::cli::output::age::now_micros;
+use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
+use crate::model::engine::image::ImageInspect;
+use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::model::engine::task::TaskSpec;
+use crate::model::image::reference::{Reference, strip_digest};
+
+/// Has the daemon check a spec. The second argument is the query of that request.
+pub(crate) type Check<'a> = &'a dyn Fn(&ServiceSpec, &str) -> Result<ServiceCheck, CliError>;
+
+/// The images of one deploy.
+pub(crate) struct Images<'a> {
+    defaults: Defaults,
+    options: &'a DeployOptions,
+    /// Identifies the deploy to the daemon, which then lists the nodes' images once.
+    id: String,
+    /// The result of each registry lookup, so that an image is looked up once.
+    lookups: BTreeMap<String, (TaskSpec, Lookup)>,
+}
+
+impl<'a> Images<'a> {
+    pub(crate) fn new(defaults: Defaults, options: &'a DeployOptions) -> Self {
+        let id = format!("{}-{}", std::process::id(), now_micros());
+        Self { defaults, options, id, lookups: BTreeMap::new() }
+    }
+
+    /// Returns the result of `check` for the service with its chosen image.
+    pub(crate) fn pin(
+        &mut self,
+        ctx: &mut Context,
+        desired: &mut Wanted,
+        current: Option<&Service>,
+        auth: Option<&str>,
+        check: Check<'_>,
+    ) -> Result<ServiceCheck, CliError> {
+        let is_compose = self.defaults == Defaults::Compose;
+        let default = if is_compose { ResolveImage::Changed } else { ResolveImage::Always };
+        let policy = self.options.resolve_image.or(desired.resolve_image).unwrap_or(default);
+        let policy = if desired.is_built { ResolveImage::Never } else { policy };
+        let spec = &mut desired.spec;
+        if is_compose {
+            resolve_id(&ctx.client, &mut container(spec).image)?;
+        }
+        let skipped = images::pin(ctx, &mut spec.task_template, false, auth)?;
+        let name = image_of(spec).to_owned();
+        let current = current
+            .filter(|it| [image_of(&it.spec), strip_digest(image_of(&it.spec))].contains(&&*name));
+        let is_required =
+            is_compose && !desired.is_built && !self.options.skipped.contains(&spec.name);
+        let required = if is_required { "&requireImage=1" } else { "" };
+        if policy != ResolveImage::Always {
+            if let Some(current) = current.filter(|_| !desired.is_rebuilt) {
+                images::copy_pin(&mut spec.task_template, &current.spec.task_template);
+            }
+            let is_never = policy == ResolveImage::Never;
+            // `--resolve-image never` leaves a new service without a digest.
+            let uses_loaded = current.is_some()
+                || desired.is_built
+                || (is_never && self.options.resolve_image.is_none());
+            let present = match (is_compose, is_never) {
+                _ if name.contains('@') => "",
+                (true, true) => "never",
+                (true, false) => "missing",
+                (false, _) if uses_loaded => "loaded",
+                (false, _) => "",
+            };
+            let query =
+                format!("{}&presentImage={present}&deploy={}", skipped.parameter('?'), self.id);
+            if is_never || current.is_some() {
+                return check(spec, &(query + required));
+            }
+            if !present.is_empty() && !self.lookups.contains_key(&name) {
+                let checked = check(spec, &query)?;
+                if image_of(&checked.spec) != name {
+                    return Ok(checked);
+                }
+            }
+        }
+        let lookup = self.look_up(ctx, &mut spec.task_template, name.clone(), auth)?;
+        if lookup == Lookup::Done && !name.contains('@') && is_required && !self.options.dry_run {
+            update_own_tag(ctx, image_of(spec));
+        }
+        let required = if lookup == Lookup::Done { "" } else { required };
+        let cause = if is_required && lookup == Lookup::Failed { "&registryFailed=1" } else { "" };
+        check(spec, &(lookup.parameter('?') + required + cause))
+    }
+
+    fn look_up(
+        &mut self,
+        ctx: &mut Context,
+        template: &mut TaskSpec,
+        name: String,
+        auth: Option<&str>,
+    ) -> Result<Lookup, CliError> {
+        if let Some((pinned, lookup)) = self.lookups.get(&name) {
+            images::copy_pin(template, pinned);
+            return Ok(*lookup);
+        }
+        let lookup = images::pin(ctx, template, true, auth)?;
+        self.lookups.insert(name, (template.clone(), lookup));
+        Ok(lookup)
+    }
+}
+
+/// Pulls the tag of `pinned` if this node has pulled another image under it. Creation times need
+/// not order the two, so a later `up` could go back to the old one.
+pub(crate) fn update_own_tag(ctx: &Context, pinned: &str) {
+    let Some((tag, digest)) = pinned.split_once('@') else { return };
+    let own: ImageInspect =
+        ctx.client.get(&format!("/images/{}/json", encode(tag))).unwrap_or_default();
+    if !own.repo_digests.is_empty() && own.repo_digests.iter().all(|it| !it.ends_with(digest)) {
+        let request = Pull { image: tag.to_owned(), ..Pull::default() };
+        report(pull(&request, &mut ctx.for_progress()));
+    }
+}
+
+/// Replaces the ID of one of this node's images by a name, which other nodes need to fetch it.
+fn resolve_id(client: &Client, image: &mut String) -> Result<(), CliError> {
+    let digits = image.trim_start_matches("sha256:");
+    if digits.len() < 12 || !digits.bytes().all(|it| it.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+    let found: ImageInspect = client.get(&format!("/images/{digits}/json"))?;
+    let unnamed = || plain(format!("image {image} has no name: run 'skep tag {image} NAME'"));
+    *image = found.repo_digests.into_iter().chain(found.repo_tags).next().ok_or_else(unnamed)?;
+    Ok(())
+}
+
+/// The note for a service whose tag now means another image.
+pub(crate) fn digest_note(service: &ServicePlan) -> Option<String> {
+    let (old, new) = (image_of(&service.current.as_ref()?.spec), image_of(&service.desired.spec));
+    let digest = |image: &str| Reference::parse(image).ok()?.digest();
+    let (tag, to) = (strip_digest(new), digest(new)?);
+    let from = digest(old).map_or_else(|| "each node's copy".to_owned(), |it| it.short());
+    (old != new && strip_digest(old) == tag).then(|| {
+        format!("Image {tag} of service {} changes from {from} to {}", service.name(), to.short())
+    })
+}

@@ -1,0 +1,387 @@
+//! Compares a stack with the cluster and lists the changes. Planning writes nothing.
+
+pub(crate) mod addresses;
+pub(crate) mod data;
+pub(crate) mod images;
+mod networks;
+pub(crate) mod order;
+mod owners;
+pub(crate) mod payloads;
+mod resources;
+pub(crate) mod restarts;
+pub(crate) mod services;
+mod socket;
+pub(crate) mod update_state;
+
+use self::addresses::{AddressPlan, AddressPlanner};
+use self::images::{Images, digest_note};
+use self::payloads::PayloadPlan;
+use self::services::{Planner, ServicePlan, needs_replacement};
+use super::cluster::Cluster;
+use super::load;
+use super::options::DeployOptions;
+use super::removal::Removal;
+use super::spec::{image_of, network_mode, stack_of};
+use super::wait::snapshot::{Snapshot, has_ended};
+use crate::base::collections::BTreeSet;
+use crate::base::escape;
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth;
+use crate::cli::error::CliError;
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::{Defaults, Stack};
+use crate::model::compose_labels::{self, is_one_off};
+use crate::model::engine::deploy::{DeployContext, DeployPlan};
+use crate::model::engine::network::NetworkCreate;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::service::sharing::SERVICE_PREFIX;
+
+/// The changes of one deploy, in the order in which they are applied.
+#[derive(Default)]
+pub(crate) struct Plan {
+    pub stack: String,
+    pub defaults: Defaults,
+    /// Informational messages about the changes.
+    pub notes: Vec<String>,
+    /// The services of other projects that have to share their networks.
+    pub owners: Vec<ServicePlan>,
+    /// The services that `--prune` removes, and those that are created again.
+    pub prune: Vec<Removal>,
+    pub addresses: AddressPlan,
+    pub networks: Vec<NetworkCreate>,
+    pub secrets: PayloadPlan,
+    pub configs: PayloadPlan,
+    pub data: DeployPlan,
+    /// Each service follows those that it waits for.
+    pub services: Vec<ServicePlan>,
+    /// Old versions of secrets and configs that not even a rollback needs.
+    pub obsolete: Vec<Removal>,
+}
+
+impl Plan {
+    /// Prints warnings, and fails with all errors that the cluster would report.
+    pub(crate) fn new(
+        ctx: &mut Context,
+        stack: &mut Stack,
+        options: &DeployOptions,
+    ) -> Result<Self, CliError> {
+        let cluster = Cluster::fetch(&ctx.client, &stack.name)?;
+        let mut diagnostics = Diagnostics::default();
+        let owners = owners::resolve(&ctx.client, stack, &cluster, options, &mut diagnostics);
+        let networks = networks::plan(&ctx.client, stack, &cluster, options, &mut diagnostics)?;
+        check_resources(ctx, stack, &cluster, &mut diagnostics)?;
+        let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
+        let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
+        let is_compose = stack.defaults == Defaults::Compose;
+        let (orphans, mut prune) = find_orphans(stack, &cluster, options.prune);
+        let mut planner = Planner {
+            cluster: &cluster,
+            secrets: &secrets,
+            configs: &configs,
+            images: Images::new(stack.defaults, options),
+            with_registry_auth: options.with_registry_auth,
+            releasing: releasing(stack, &cluster, &prune),
+            outdated_networks: &networks.outdated,
+        };
+        let plans = stack.services.iter().map(|it| planner.plan(ctx, it.clone(), &mut diagnostics));
+        let mut services = plans.filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
+        services.iter_mut().for_each(|it| it.is_skipped = options.skipped.contains(it.name()));
+        services.iter_mut().for_each(keep_job_unnamed);
+        let (data, mut notes) = place(
+            ctx,
+            stack,
+            &cluster,
+            (&orphans, options.prune),
+            &mut services,
+            &mut diagnostics,
+        )?;
+        let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
+        let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
+        remove_skipped(&mut services, &options.skipped, &mut diagnostics);
+        prune.extend(services.iter_mut().filter_map(|it| replace(it, &cluster, &mut diagnostics)));
+        let mut retained: Vec<&Service> = cluster.services.iter().collect();
+        retained.retain(|service| prune.iter().all(|it| it.id != service.id));
+        let holders =
+            order::port_holders(&ctx.client, cluster.feature_level, &services, &retained)?;
+        order::check_ports(&mut services, &holders, &mut diagnostics);
+        resources::check_standbys(&services, &cluster, &mut diagnostics);
+        let (recreated, may_recreate) = (&networks.recreated, options.change_addresses);
+        let no_start = options.no_start;
+        let planner =
+            AddressPlanner { stack, cluster: &cluster, recreated, may_recreate, no_start };
+        let addresses = planner.plan(&mut services, &retained, &mut diagnostics);
+        let services = order::sort(services, &mut diagnostics);
+        notes.extend(services.iter().flat_map(service_notes));
+        let kept = orphans.iter().filter(|_| !options.prune && !options.ignore_orphans);
+        notes.extend(kept.map(keeping_note));
+        if is_compose {
+            use_compose_flags(&mut diagnostics, &mut notes);
+        }
+        load::report(diagnostics)?;
+        warn(ctx, stack, &services, exited, options)?;
+        let mut plan = Self {
+            stack: stack.name.clone(),
+            defaults: stack.defaults,
+            notes,
+            owners,
+            prune,
+            addresses,
+            networks: networks.create,
+            secrets,
+            configs,
+            data,
+            services,
+            obsolete: Vec::new(),
+        };
+        plan.find_obsolete(&retained, options.prune);
+        Ok(plan)
+    }
+
+    fn find_obsolete(&mut self, retained: &[&Service], prune: bool) {
+        if prune || self.services.iter().any(ServicePlan::needs_write) {
+            let used = used_payloads(&self.services, retained);
+            self.obsolete = [self.secrets.obsolete(&used), self.configs.obsolete(&used)].concat();
+        }
+    }
+
+    /// The output of `--dry-run`.
+    pub(crate) fn describe(&self) -> Vec<String> {
+        let remove = |it: &Removal| format!("Would remove {} {}", it.kind, it.name);
+        let share =
+            |it: &ServicePlan| format!("Would update service {} to share its network", it.name());
+        let mut lines: Vec<String> = self.owners.iter().map(share).collect();
+        lines.extend(self.prune.iter().map(remove));
+        for service in &self.addresses.services {
+            lines.push(format!(
+                "Would stop service {} to change its address",
+                service.current.spec.name
+            ));
+        }
+        lines.extend(self.addresses.networks.iter().map(remove));
+        lines.extend(self.networks.iter().map(|it| format!("Would create network {}", it.name)));
+        for PayloadPlan { kind, create, relabel, .. } in [&self.secrets, &self.configs] {
+            lines.extend(create.iter().map(|it| format!("Would create {kind} {}", it.name)));
+            lines.extend(
+                relabel.iter().map(|it| format!("Would update {kind} {}: Labels", it.spec.name)),
+            );
+        }
+        let copies = self.data.copies.iter().map(|it| (escape::single_line(&it.path), &it.service));
+        lines.extend(copies.map(|(path, name)| format!("Would copy {path} to the node of {name}")));
+        for service in &self.services {
+            let (name, fields) = (service.name(), service.changed_fields());
+            lines.push(match service.current {
+                None => format!("Would create service {name}"),
+                Some(_) if service.retry => format!("Would retry service {name}"),
+                Some(_) if fields.is_empty() => format!("Service {name} is up to date"),
+                Some(_) => format!("Would update service {name}: {}", fields.join(", ")),
+            });
+        }
+        let standbys = self.services.iter().flat_map(|it| &it.desired.standbys);
+        lines.extend(standbys.map(|it| format!("Would keep a standby of {}", it.request.name)));
+        lines.extend(self.obsolete.iter().map(remove));
+        lines
+    }
+}
+
+/// The services whose addresses the deploy can free.
+fn releasing<'a>(stack: &Stack, cluster: &'a Cluster, prune: &[Removal]) -> Vec<&'a Service> {
+    let can_release = |service: &&Service| match stack.defaults {
+        Defaults::Compose => stack_of(&service.spec.labels) == Some(&stack.name),
+        Defaults::Swarm => prune.iter().any(|it| it.id == service.id),
+    };
+    cluster.services.iter().filter(can_release).collect()
+}
+
+/// Places the services with their data and the API socket. Also returns the notes about that.
+fn place(
+    ctx: &Context,
+    stack: &Stack,
+    cluster: &Cluster,
+    (orphans, prune): (&[Service], bool),
+    services: &mut [ServicePlan],
+    diagnostics: &mut Diagnostics,
+) -> Result<(DeployPlan, Vec<String>), CliError> {
+    let context = DeployContext {
+        orphans: orphans.iter().map(|it| it.spec.name.clone()).collect(),
+        prune,
+        external_volumes: stack.external_volumes.iter().map(|(name, _)| name.clone()).collect(),
+        ..DeployContext::default()
+    };
+    let plan_data = |all: &[ServicePlan]| data::fetch(&ctx.client, all, &context);
+    let socket_notes = socket::place(services, cluster, &plan_data, diagnostics)?;
+    let data = plan_data(services)?;
+    let mut notes = data::apply(&data, services, diagnostics);
+    notes.extend(socket_notes);
+    Ok((data, notes))
+}
+
+/// Prints `warnings`, and those about the deploy as a whole.
+fn warn(
+    ctx: &mut Context,
+    stack: &Stack,
+    services: &[ServicePlan],
+    mut warnings: Vec<String>,
+    options: &DeployOptions,
+) -> Result<(), CliError> {
+    warnings.extend(defaults_warning(stack.defaults_warning.clone(), services));
+    warnings.iter().try_for_each(|it| ctx.print_error(&format!("WARNING: {it}")))?;
+    if options.with_registry_auth && stack.defaults == Defaults::Swarm {
+        warn_without_login(ctx, services)?;
+    }
+    Ok(())
+}
+
+fn check_resources(
+    ctx: &Context,
+    stack: &Stack,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Result<(), CliError> {
+    resources::check_port_addresses(&ctx.client, stack, cluster, diagnostics)?;
+    resources::check_external_volumes(&ctx.client, stack, cluster, diagnostics)?;
+    if ctx.client.is_remote() {
+        resources::reject_relative_binds(stack, diagnostics);
+    } else {
+        resources::check_bind_sources(stack, diagnostics);
+    }
+    Ok(())
+}
+
+/// Warns if no service has a registry login, with one image as the example.
+fn warn_without_login(ctx: &mut Context, services: &[ServicePlan]) -> Result<(), CliError> {
+    if services.iter().all(|it| it.registry_auth.is_none()) {
+        let images = services.iter().map(|it| image_of(&it.desired.spec));
+        let image = images.max_by_key(|image| image.matches('/').count());
+        registry_auth::requested_header(ctx, image.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+/// Any update runs a job again, so a job of an older release gets the label for `container_name`
+/// only when its task changes.
+fn keep_job_unnamed(service: &mut ServicePlan) {
+    let spec = &mut service.desired.spec;
+    let Some(current) = service.current.as_ref().filter(|it| it.job_status.is_some()) else {
+        return;
+    };
+    let (old, new) = (&current.spec.task_template, &spec.task_template);
+    // The placement is not final yet.
+    let is_unchanged = old.container_spec == new.container_spec && old.networks == new.networks;
+    if is_unchanged && !current.spec.labels.contains_key(compose_labels::CONTAINER_NAME) {
+        spec.labels.remove(compose_labels::CONTAINER_NAME);
+    }
+}
+
+/// The stack's services that are not in the file, and the removals if `prune` is set. These include
+/// the one-off tasks that have ended.
+fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>, Vec<Removal>) {
+    let is_orphan = |Service { id, spec, .. }: &Service| {
+        let is_running = || cluster.tasks.iter().any(|it| it.service_id == *id && !has_ended(it));
+        let is_exempt = (is_one_off(&spec.labels) && is_running())
+            || (stack.defaults == Defaults::Compose && stack.inactive.contains(&spec.name));
+        stack_of(&spec.labels) == Some(&stack.name)
+            && stack.services.iter().all(|it| it.spec.name != spec.name)
+            && !is_exempt
+    };
+    let orphans = cluster.services.iter().filter(|it| is_orphan(it));
+    let removals = orphans.clone().filter(|_| prune).map(Removal::of_service).collect();
+    (orphans.filter(|it| !is_one_off(&it.spec.labels)).cloned().collect(), removals)
+}
+
+/// Plans a removal and a creation in place of an update that is not possible.
+fn replace(
+    service: &mut ServicePlan,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Option<Removal> {
+    let old = service.current.take_if(|it| needs_replacement(&it.spec, &service.desired.spec))?;
+    let mut tasks = cluster.tasks.iter().filter(|it| it.service_id == old.id);
+    if tasks.any(|it| matches!(it.status.state.as_str(), "starting" | "running")) {
+        let message = "the service still runs, and must be created again because it becomes a job or \
+                       stops being one: wait for its exit, or use 'skep compose stop'";
+        service.desired.origin.error(diagnostics, message);
+    }
+    Some(Removal::of_service(&old))
+}
+
+fn service_notes(service: &ServicePlan) -> impl Iterator<Item = String> {
+    digest_note(service).into_iter().chain(kill_switch_note(service))
+}
+
+pub(crate) fn kill_switch_note(service: &ServicePlan) -> Option<String> {
+    let is_set =
+        |spec: &ServiceSpec| spec.task_template.container_spec.iter().any(|it| it.kill_switch);
+    let (spec, name) = (&service.desired.spec, service.name());
+    let is_shared = !network_mode(spec).is_empty();
+    let (start, route) = match (service.current.iter().any(|it| is_set(&it.spec)), is_set(spec)) {
+        (false, true) => ("The", "only through its tunnel"),
+        (true, false) if is_shared => ("WARNING: from now on, the", "without its tunnel too"),
+        _ => return None,
+    };
+    Some(format!(
+        "{start} services in the network of {name} reach the LAN and the internet {route}: see \
+         kill_switch in 'skep help sidecars'"
+    ))
+}
+
+fn keeping_note(orphan: &Service) -> String {
+    let is_member = network_mode(&orphan.spec).starts_with(SERVICE_PREFIX);
+    let risk = if is_member { " and may lose its shared network" } else { "" };
+    format!(
+        "Keeping service {}, which is not in the file{risk}: --prune removes it",
+        orphan.spec.name
+    )
+}
+
+/// Adapts the remedies to the command that the user has typed.
+fn use_compose_flags(diagnostics: &mut Diagnostics, notes: &mut [String]) {
+    for message in diagnostics.errors.iter_mut().map(|it| &mut it.message).chain(notes) {
+        *message = message.replace(" --prune", " --remove-orphans");
+    }
+}
+
+/// Leaves out the services that are only planned, their warnings, and the waits for them.
+fn remove_skipped(
+    services: &mut Vec<ServicePlan>,
+    skipped: &BTreeSet<String>,
+    diagnostics: &mut Diagnostics,
+) {
+    let removed: Vec<_> = services.extract_if(.., |service| service.is_skipped).collect();
+    // A one-off task has the key of its service.
+    let has_key =
+        |all: &[ServicePlan], key: &str| all.iter().any(|it| it.desired.origin.key == key);
+    diagnostics.warnings.retain(|it| !has_key(&removed, &it.key) || has_key(services, &it.key));
+    for service in services {
+        service.desired.depends_on.retain(|it| !skipped.contains(&it.service));
+        service.port_predecessors.retain(|it| !skipped.contains(it));
+    }
+}
+
+/// The warning for a `stack deploy` that changes services of a file or a project for Compose.
+fn defaults_warning(of_file: Option<String>, services: &[ServicePlan]) -> Option<String> {
+    let is_switched = |service: &ServicePlan| {
+        let has_label = |spec: &ServiceSpec| spec.labels.contains_key(compose_labels::PROJECT);
+        service.current.iter().any(|it| has_label(&it.spec)) && !has_label(&service.desired.spec)
+    };
+    let switch = "the stack was deployed with 'compose up', and now restarts with the defaults of \
+                  'stack deploy': see 'skep help compose'";
+    let switch = services.iter().any(is_switched).then(|| switch.to_owned());
+    switch.or(of_file.filter(|_| services.iter().any(ServicePlan::needs_write)))
+}
+
+/// The IDs of the secrets and configs in any current or previous spec after the deploy.
+fn used_payloads<'a>(planned: &'a [ServicePlan], retained: &[&'a Service]) -> BTreeSet<&'a str> {
+    let is_changed =
+        |name: &str| planned.iter().any(|it| it.name() == name && it.changes_definition());
+    let mut specs: Vec<&ServiceSpec> = planned.iter().map(|it| &it.desired.spec).collect();
+    for service in retained {
+        specs.push(&service.spec);
+        specs.extend(service.previous_spec.iter().filter(|_| !is_changed(&service.spec.name)));
+    }
+    let containers = specs.into_iter().flat_map(|spec| &spec.task_template.container_spec);
+    let ids = containers.flat_map(|container| {
+        let secrets = container.secrets.iter().map(|it| it.secret_id.as_str());
+        secrets.chain(container.configs.iter().map(|it| it.config_id.as_str()))
+    });
+    ids.collect()
+}

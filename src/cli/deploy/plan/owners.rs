@@ -1,0 +1,132 @@
+//! `network_mode: container:NAME` across projects.
+//!
+//! The member joins the container's service as with `service:NAME`. The member's deploy makes that
+//! owner shareable, and the deploys of the owner's project keep it so.
+
+use super::services::ServicePlan;
+use crate::cli::client::{Client, container_path};
+use crate::cli::deploy::cluster::Cluster;
+use crate::cli::deploy::options::DeployOptions;
+use crate::cli::deploy::spec::{container, network_mode, stack_of};
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::{CONTAINER_PREFIX, Service as Wanted, Stack};
+use crate::compose::translate::share_network;
+use crate::model::compose_labels::AWAIT_CLIENT;
+use crate::model::engine::container::ContainerInspect;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::stream::DETAIL_SERVICE;
+use crate::model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
+
+/// The service label of an owner that another project has joined. The owner stays shareable without
+/// members, so that it does not restart for each `run --rm`.
+const LABEL_JOINED: &str = "skep.network-joined";
+
+/// Sets the network modes that depend on other projects. Returns the updates of their owners.
+pub(crate) fn resolve(
+    client: &Client,
+    stack: &mut Stack,
+    cluster: &Cluster,
+    options: &DeployOptions,
+    diagnostics: &mut Diagnostics,
+) -> Vec<ServicePlan> {
+    let mut updates: Vec<ServicePlan> = Vec::new();
+    for service in &mut stack.services {
+        keep_shareable(service, cluster, diagnostics);
+        let Wanted { spec, origin, .. } = service;
+        let Some(name) = network_mode(spec).strip_prefix(CONTAINER_PREFIX) else { continue };
+        let mut mode =
+            cluster.service(&spec.name).map_or("", |it| network_mode(&it.spec)).to_owned();
+        match (!options.skipped.contains(&spec.name))
+            .then(|| find(client, cluster, &stack.name, name))
+        {
+            None => {}
+            Some(Err(cause)) => origin.error(
+                diagnostics,
+                format!("cannot join the network of container {name:?}: {cause}"),
+            ),
+            Some(Ok(owner)) => {
+                mode = format!("{SERVICE_PREFIX}{}", owner.spec.name);
+                let is_kept = options.keep_definitions && cluster.service(&spec.name).is_some();
+                if !is_kept
+                    && network_mode(&owner.spec) != SHAREABLE
+                    && updates.iter().all(|it| it.name() != owner.spec.name)
+                {
+                    let mut update = ServicePlan { current: Some(owner.clone()), ..<_>::default() };
+                    update.desired.spec = owner.spec.clone();
+                    // No client attaches to the restarted container.
+                    update.desired.spec.labels.remove(AWAIT_CLIENT);
+                    share(&mut update.desired.spec);
+                    updates.push(update);
+                }
+            }
+        }
+        container(spec).network_mode = mode;
+    }
+    updates
+}
+
+/// The service that owns the network of the container `name`.
+fn find<'a>(
+    client: &Client,
+    cluster: &'a Cluster,
+    stack: &str,
+    name: &str,
+) -> Result<&'a Service, String> {
+    const MISSING: &str = "it does not exist: check the name with 'skep ps', or start it first";
+    let container: ContainerInspect = match client.get(&container_path(name, "json")) {
+        Err(error) if error.is_not_found() => return Err(MISSING.to_owned()),
+        found => found.map_err(|error| error.to_string())?,
+    };
+    let id = container.config.labels.get(DETAIL_SERVICE);
+    let mut owner = cluster.services.iter().find(|it| Some(&it.id) == id).ok_or(MISSING)?;
+    let joined = network_mode(&owner.spec).strip_prefix(SERVICE_PREFIX);
+    if let Some(name) = joined {
+        owner =
+            cluster.service(name).ok_or("the owner of its network is gone: start that first")?;
+    }
+    let cause = match stack_of(&owner.spec.labels) {
+        Some(own) if own == stack => "that network belongs to this project: write service:NAME",
+        _ if network_mode(&owner.spec) == SHAREABLE => return Ok(owner),
+        None => "it belongs to no project: start it with 'skep run' or from a Compose file",
+        _ if !can_own(&owner.spec)
+            || matches!(&*container.host_config.network_mode, "host" | "none") =>
+        {
+            "start it with one replica, without --rm, and on a network other than host and none"
+        }
+        _ if !container.state.running || owner.is_held() => "it is not running: start it first",
+        Some(_) => return Ok(owner),
+    };
+    Err(cause.to_owned())
+}
+
+fn keep_shareable(service: &mut Wanted, cluster: &Cluster, diagnostics: &mut Diagnostics) {
+    let Wanted { spec, origin, .. } = service;
+    let member = cluster.services.iter().map(|it| &it.spec).find(|it| {
+        network_mode(it).strip_prefix(SERVICE_PREFIX) == Some(&spec.name)
+            && stack_of(&it.labels) != stack_of(&spec.labels)
+    });
+    let was_joined =
+        cluster.service(&spec.name).is_some_and(|it| it.spec.labels.contains_key(LABEL_JOINED));
+    if can_own(spec) && (was_joined || member.is_some()) {
+        share(spec);
+    } else if let Some(member) = member.filter(|_| network_mode(spec) != SHAREABLE) {
+        let message = format!(
+            "service {} joins the network of this one, which so needs one replica and its own \
+             network: remove that service first",
+            member.name
+        );
+        origin.error(diagnostics, message);
+    }
+}
+
+/// Whether a service that shares no network yet can become an owner.
+fn can_own(spec: &ServiceSpec) -> bool {
+    network_mode(spec).is_empty()
+        && spec.mode.replicated.as_ref().is_some_and(|it| it.replicas <= Some(1))
+        && spec.task_template.networks.iter().all(|it| !matches!(&*it.target, "host" | "none"))
+}
+
+fn share(spec: &mut ServiceSpec) {
+    share_network(spec);
+    spec.labels.insert(LABEL_JOINED.to_owned(), "true".to_owned());
+}

@@ -1,0 +1,82 @@
+//! Restarts services for reasons other than their own spec: they are down, the user asks for it, or a
+//! dependency with `restart: true` has changed.
+
+use super::services::ServicePlan;
+use crate::base::collections::BTreeMap;
+use crate::cli::deploy::options::DeployOptions;
+use crate::cli::deploy::spec::container;
+use crate::cli::deploy::wait::snapshot::{Outage, Snapshot};
+use crate::compose::stack::Defaults;
+use crate::model::compose_labels::{POST_START, mark_recreated};
+
+/// The service label with a checksum of the dependencies that have `restart: true`. It makes the
+/// restart due until the service is written, even if the deploy is interrupted.
+pub(crate) const LABEL_DEPENDENCIES: &str = "skep.stack.dependencies";
+
+/// Raises `ForceUpdate` where a restart is due. Returns a warning for each service that stays down.
+pub(crate) fn add(
+    services: &mut [ServicePlan],
+    snapshot: &Snapshot,
+    defaults: Defaults,
+    options: &DeployOptions,
+) -> Vec<String> {
+    let checksums: BTreeMap<String, u32> =
+        services.iter().map(|it| (it.name().to_owned(), it.checksum)).collect();
+    let mut warnings = Vec::new();
+    for service in services {
+        let watched = service.desired.depends_on.iter().filter(|it| it.restart);
+        let sum =
+            watched.filter_map(|it| checksums.get(&it.service).copied()).reduce(u32::wrapping_add);
+        let spec = &mut service.desired.spec;
+        spec.labels.extend(sum.map(|sum| (LABEL_DEPENDENCIES.to_owned(), format!("{sum:08x}"))));
+        if options.no_start {
+            spec.stopped = service.current.iter().all(|it| it.spec.stopped);
+            service.desired.depends_on.clear();
+        }
+        let Some(current) = &service.current else { continue };
+        // A write would confirm the stored definition of a held service.
+        if options.keep_definitions && !current.is_held() {
+            let count =
+                spec.mode.replicated.take().filter(|_| current.spec.mode.replicated.is_some());
+            spec.clone_from(&current.spec);
+            spec.mode.replicated = count.or(spec.mode.replicated.take());
+            spec.stopped &= options.no_start;
+        }
+        // A restart would run the job outside its schedule.
+        if !spec.schedule.is_empty() {
+            service.retry = current.is_held();
+            continue;
+        }
+        if options.recreated.contains(&spec.name)
+            || spec.labels.get(POST_START) != current.spec.labels.get(POST_START)
+        {
+            mark_recreated(&mut container(spec).labels);
+        }
+        let [old, new] = [&current.spec, spec].map(|it| it.labels.get(LABEL_DEPENDENCIES));
+        let is_requested = old.zip(new).is_some_and(|(old, new)| old != new)
+            || service.has_new_files
+            || options.restarted.contains(&spec.name);
+        let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
+        let keeps_tasks = spec.task_template == current.spec.task_template;
+        let is_down = match snapshot.outage(current).filter(|_| !options.no_start) {
+            Some(Outage::Exited) if defaults == Defaults::Swarm => {
+                if *spec == current.spec && current.job_status.is_none() {
+                    warnings.push(format!(
+                        "service {0} has exited and stays down: 'skep service update --force {0}' \
+                         starts it",
+                        spec.name
+                    ));
+                }
+                false
+            }
+            // The write itself resumes a paused update whose old tasks still run.
+            Some(_) => !(is_paused && snapshot.has_outdated(current)),
+            None => false,
+        };
+        service.retry = *spec == current.spec && (is_paused || is_down);
+        if (is_requested || is_down) && keeps_tasks {
+            spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
+        }
+    }
+    warnings
+}

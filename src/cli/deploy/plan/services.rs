@@ -1,0 +1,241 @@
+//! Plans each service: resolves its image and references, and has the daemon validate its spec.
+//!
+//! If a service becomes a job or stops being one, `compose up` creates it again once it has exited,
+//! with its mounts but without its logs. Data in an image's `VOLUME` prevents that. `stack deploy`
+//! needs a `service rm` first.
+
+use serde_json::Value;
+
+use super::images::Images;
+use super::payloads::PayloadPlan;
+use super::update_state;
+use crate::base::collections::BTreeSet;
+use crate::cli::client::Client;
+use crate::cli::client::data::check_feature_level;
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth;
+use crate::cli::deploy::cluster::Cluster;
+use crate::cli::deploy::spec::{container, image_of, stack_of};
+use crate::cli::error::CliError;
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::{Dependency, Service as Wanted};
+use crate::model::compose_labels::{RECREATED, is_compose, is_one_off};
+use crate::model::engine::container_spec::ContainerSpec;
+use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::model::error_code::ErrorCode;
+use crate::model::network::PREDEFINED;
+
+/// What a deploy does with one service.
+#[derive(Clone, Default)]
+pub(crate) struct ServicePlan {
+    /// The service from the file. Its spec has all defaults, so it compares with the current one.
+    pub desired: Wanted,
+    pub current: Option<Service>,
+    /// The IDs of the nodes that satisfy its constraints.
+    pub eligible_nodes: Vec<String>,
+    /// The paths that its image declares as `VOLUME`, if it is new or its image or mounts change.
+    pub image_volumes: Vec<String>,
+    /// The `X-Registry-Auth` value for its image.
+    pub registry_auth: Option<String>,
+    /// Services that must be written first, because they give up a port that this one takes.
+    pub port_predecessors: BTreeSet<String>,
+    /// The owner of its network, if that takes one of its ports. Only its task waits for that service.
+    pub port_successor: Option<String>,
+    /// The spec is written even if it is unchanged, because its last rollout failed.
+    pub retry: bool,
+    /// The command does not name the service, so it is not written.
+    pub is_skipped: bool,
+    /// The deploy copies edited files to its node, so it has to restart.
+    pub has_new_files: bool,
+    /// Changes when its container does. Dependents with `restart: true` store it.
+    pub checksum: u32,
+}
+
+impl ServicePlan {
+    pub(crate) fn name(&self) -> &str {
+        &self.desired.spec.name
+    }
+
+    /// The dependencies that its write waits for.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = &Dependency> {
+        self.desired
+            .depends_on
+            .iter()
+            .filter(|it| Some(&it.service) != self.port_successor.as_ref())
+    }
+
+    pub(crate) fn needs_write(&self) -> bool {
+        self.retry || self.current.as_ref().is_none_or(|it| it.spec != self.desired.spec)
+    }
+
+    /// Whether the write does more than start or restart an existing service.
+    pub(crate) fn changes_definition(&self) -> bool {
+        self.changed_fields().iter().any(|it| !matches!(it.as_str(), "ForceUpdate" | "Stopped"))
+    }
+
+    /// The fields of the current spec that change. Their values may be confidential.
+    pub(crate) fn changed_fields(&self) -> Vec<String> {
+        let json = |spec: &ServiceSpec| serde_json::to_value(spec).unwrap_or_default();
+        let mut fields = Vec::new();
+        if let Some(current) = &self.current {
+            collect_differences(&json(&current.spec), &json(&self.desired.spec), &mut fields);
+        }
+        fields
+    }
+}
+
+fn collect_differences(old: &Value, new: &Value, fields: &mut Vec<String>) {
+    let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
+    for key in keys.collect::<BTreeSet<_>>() {
+        match key.as_str() {
+            _ if old[key] == new[key] => {}
+            "TaskTemplate" | "ContainerSpec" => collect_differences(&old[key], &new[key], fields),
+            _ => fields.push(key.clone()),
+        }
+    }
+}
+
+/// Whether `compose up` turns a replicated service into a job or back, which no update can do. That
+/// happens when another service starts or stops waiting for its completion.
+pub(crate) fn needs_replacement(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let changes = |a: &ServiceSpec, b: &ServiceSpec| {
+        a.mode.replicated.is_some() && b.mode.replicated_job.is_some()
+    };
+    is_compose(&new.labels) && (changes(old, new) || changes(new, old))
+}
+
+/// Plans the services of one deploy.
+pub(crate) struct Planner<'a> {
+    pub cluster: &'a Cluster,
+    pub secrets: &'a PayloadPlan,
+    pub configs: &'a PayloadPlan,
+    pub images: Images<'a>,
+    pub with_registry_auth: bool,
+    /// The services whose addresses the deploy can free.
+    pub releasing: Vec<&'a Service>,
+    /// The names of the networks that do not have the file's addresses yet.
+    pub outdated_networks: &'a [&'a str],
+}
+
+impl Planner<'_> {
+    /// Returns `None` after recording an error.
+    pub(crate) fn plan(
+        &mut self,
+        ctx: &mut Context,
+        mut desired: Wanted,
+        diagnostics: &mut Diagnostics,
+    ) -> Result<Option<ServicePlan>, CliError> {
+        check_feature_level(&ctx.client, &desired.spec)?;
+        let current = self.cluster.service(&desired.spec.name).cloned();
+        if let Some(current) = &current {
+            if is_one_off(&current.spec.labels) {
+                let message = format!("the one-off task {} already exists", current.spec.name);
+                return Err(CliError::Coded(ErrorCode::AlreadyExists.error(message)));
+            }
+            if stack_of(&current.spec.labels) != stack_of(&desired.spec.labels) {
+                let name = &current.spec.name;
+                let message =
+                    format!("service {name} exists outside this stack: rename or remove one");
+                desired.origin.error(diagnostics, message);
+                return Ok(None);
+            }
+            desired.spec.task_template.force_update = current.spec.task_template.force_update;
+            let count = current
+                .spec
+                .task_template
+                .container_spec
+                .iter()
+                .find_map(|it| it.labels.get(RECREATED));
+            container(&mut desired.spec)
+                .labels
+                .extend(count.map(|it| (RECREATED.to_owned(), it.clone())));
+        }
+        let registry_auth = match self.with_registry_auth {
+            true => registry_auth::header(image_of(&desired.spec))?,
+            false => None,
+        };
+        let references = container(&mut desired.spec);
+        for secret in &mut references.secrets {
+            self.secrets.resolve(&mut secret.secret_name, &mut secret.secret_id);
+        }
+        for config in &mut references.configs {
+            self.configs.resolve(&mut config.config_name, &mut config.config_id);
+        }
+        let auth = registry_auth.as_deref();
+        let client = ctx.client.with_registry_auth(auth);
+        let check = |spec: &ServiceSpec, query: &str| {
+            check(&client, self.cluster, spec, query, &self.releasing, self.outdated_networks)
+        };
+        let pinned = self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check);
+        let keep_state = |pinned| update_state::keep(pinned, &desired, self.cluster, &check);
+        let check = match pinned.and_then(keep_state) {
+            Ok(check) => check,
+            Err(CliError::Daemon { message, .. }) => {
+                let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
+                desired.origin.error(diagnostics, cause);
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        // Services with the same image get the same warning.
+        for warning in check.warnings {
+            if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
+                desired.origin.warning(diagnostics, warning);
+            }
+        }
+        desired.spec = check.spec;
+        // A daemon that predates this field responds with a normalised spec.
+        let normalised = check.normalised_container;
+        let checksum = checksum(normalised.unwrap_or_else(|| container(&mut desired.spec).clone()));
+        let eligible_nodes = check.nodes;
+        Ok(Some(ServicePlan {
+            desired,
+            current,
+            eligible_nodes,
+            image_volumes: check.image_volumes,
+            registry_auth,
+            checksum,
+            ..<_>::default()
+        }))
+    }
+}
+
+/// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.
+fn check(
+    client: &Client,
+    cluster: &Cluster,
+    spec: &ServiceSpec,
+    query: &str,
+    releasing: &[&Service],
+    outdated_networks: &[&str],
+) -> Result<ServiceCheck, CliError> {
+    let mut request = spec.clone();
+    let exists = |name: &str| PREDEFINED.contains(&name) || cluster.network(name).is_some();
+    request.task_template.networks.retain(|network| {
+        exists(&network.target) && !outdated_networks.contains(&&*network.target)
+    });
+    let mut path = format!("/skep/services/check{query}");
+    if cluster.service(&spec.name).is_some_and(|it| needs_replacement(&it.spec, spec)) {
+        path += if query.is_empty() { "?replace=1" } else { "&replace=1" };
+    }
+    if request.task_template.networks.iter().any(|it| !it.ipv4_address.is_empty()) {
+        let others = releasing.iter().filter(|it| it.spec.name != spec.name);
+        let ids = others.map(|it| &*it.id).collect::<Vec<_>>().join(",");
+        path += &format!("{}removed={ids}", if path.contains('?') { '&' } else { '?' });
+    }
+    let mut check: ServiceCheck = client.post_json(&path, &request)?;
+    if request.task_template.networks != spec.task_template.networks {
+        let networks = &spec.task_template.networks;
+        check.spec.task_template.networks.clone_from(networks);
+        check.warnings.extend(networks.iter().find_map(|network| network.warning()));
+    }
+    Ok(check)
+}
+
+/// Covers the container without IDs, which are not known before its first deploy.
+pub(crate) fn checksum(mut container: ContainerSpec) -> u32 {
+    container.labels.remove(RECREATED);
+    container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
+    container.configs.iter_mut().for_each(|it| it.config_id.clear());
+    crc32fast::hash(&serde_json::to_vec(&container).unwrap_or_default())
+}

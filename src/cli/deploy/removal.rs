@@ -1,0 +1,76 @@
+//! Removes the services, secrets, configs and networks of a stack.
+
+use super::cluster;
+use crate::cli::client::Client;
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::model::engine::network::NetworkResource;
+use crate::model::engine::payload::Payload;
+use crate::model::engine::service::Service;
+
+/// An object to remove.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Removal {
+    /// `service`, `secret`, `config` or `network`.
+    pub kind: &'static str,
+    pub name: String,
+    pub id: String,
+}
+
+impl Removal {
+    pub(crate) fn of_service(service: &Service) -> Self {
+        Self { kind: "service", name: service.spec.name.clone(), id: service.id.clone() }
+    }
+
+    /// The name of a service that uses this network, secret or config.
+    pub(crate) fn find_user(&self, client: &Client) -> Result<Option<String>, CliError> {
+        let is_user = |service: &Service| {
+            let template = &service.spec.task_template;
+            template.networks.iter().any(|it| it.target == self.id)
+                || template.container_spec.iter().any(|container| {
+                    container.secrets.iter().any(|it| it.secret_id == self.id)
+                        || container.configs.iter().any(|it| it.config_id == self.id)
+                })
+        };
+        Ok(client
+            .get::<Vec<Service>>("/services")?
+            .into_iter()
+            .find(is_user)
+            .map(|it| it.spec.name))
+    }
+
+    /// Removes the object, or says which service still uses it.
+    pub(crate) fn apply_if_unused(&self, ctx: &mut Context) -> Result<(), CliError> {
+        let Some(user) = self.find_user(&ctx.client)? else { return self.apply(ctx) };
+        ctx.print_line(&format!("Keeping {} {}, which service {user} uses", self.kind, self.name))
+    }
+
+    /// Announces and removes the object. It may already be gone.
+    pub(crate) fn apply(&self, ctx: &mut Context) -> Result<(), CliError> {
+        let Self { kind, name, id } = self;
+        ctx.print_line(&format!("Removing {kind} {name}"))?;
+        match ctx.client.delete(&format!("/{kind}s/{id}")) {
+            Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => {
+                Err(plain(format!("Failed to remove {kind} {name}: {error}")))
+            }
+            Err(error) if !error.is_not_found() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}
+
+/// The stack's objects in removal order: services before the objects that they use.
+pub(crate) fn list_removals(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
+    let services: Vec<Service> = cluster::list(client, "/services", stack)?;
+    let mut groups = vec![services.iter().map(Removal::of_service).collect::<Vec<_>>()];
+    for kind in ["secret", "config"] {
+        let payloads: Vec<Payload> = cluster::list(client, &format!("/{kind}s"), stack)?;
+        let removal = |it: Payload| Removal { kind, name: it.spec.name, id: it.id };
+        groups.push(payloads.into_iter().map(removal).collect());
+    }
+    let networks: Vec<NetworkResource> = cluster::list(client, "/networks", stack)?;
+    let removal = |it: NetworkResource| Removal { kind: "network", name: it.name, id: it.id };
+    groups.push(networks.into_iter().map(removal).collect());
+    groups.iter_mut().for_each(|group| group.sort_by(|a, b| a.name.cmp(&b.name)));
+    Ok(groups.concat())
+}

@@ -1,0 +1,60 @@
+//! Reads the parts of a service's spec that a deploy works with.
+
+use crate::compose::stack::{Condition, Dependency, LABEL_NAMESPACE};
+use crate::model::compose_labels;
+use crate::model::engine::Labels;
+use crate::model::engine::container_spec::{ContainerSpec, Mount};
+use crate::model::engine::service::ServiceSpec;
+use crate::model::local_data::path_volume_name;
+
+/// The container of a spec that is being built.
+pub(crate) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
+    spec.task_template.container_spec.get_or_insert_default()
+}
+
+pub(crate) fn mounts(spec: &ServiceSpec) -> &[Mount] {
+    spec.task_template.container_spec.as_ref().map_or(&[], |container| &container.mounts)
+}
+
+pub(crate) fn network_mode(spec: &ServiceSpec) -> &str {
+    spec.task_template.container_spec.as_ref().map_or("", |container| &container.network_mode)
+}
+
+pub(crate) fn image_of(spec: &ServiceSpec) -> &str {
+    spec.task_template.container_spec.as_ref().map_or("", |container| &container.image)
+}
+
+/// The service's name in the file. For a one-off task, that of the service which it copies.
+pub(crate) fn key_of(spec: &ServiceSpec) -> &str {
+    let unprefixed = || spec.name.strip_prefix(stack_of(&spec.labels)?)?.strip_prefix('_');
+    let label = spec.labels.get(compose_labels::SERVICE).map(String::as_str);
+    label.or_else(unprefixed).unwrap_or(&spec.name)
+}
+
+/// The dependencies that `compose up` has recorded.
+pub(crate) fn dependencies(spec: &ServiceSpec) -> Vec<Dependency> {
+    let parse = |text: &str| {
+        let mut parts = text.split(':');
+        Some(Dependency {
+            service: format!("{}_{}", stack_of(&spec.labels)?, parts.next()?),
+            condition: Condition::from_name(parts.next()?),
+            restart: parts.next()? == "true",
+            required: parts.next() != Some("optional"),
+        })
+    };
+    let label = spec.labels.get(compose_labels::DEPENDS_ON).map_or("", String::as_str);
+    label.split(',').filter_map(parse).collect()
+}
+
+pub(crate) const SLOT: &str = "{{.Task.Slot}}";
+
+/// Whether the file gives the mount no volume name. An external volume has no label of the stack.
+pub(crate) fn is_unnamed(mount: &Mount, service: &str) -> bool {
+    mount.volume_options.iter().any(|it| stack_of(&it.labels).is_some())
+        && mount.source.replace(SLOT, "1") == path_volume_name(service, &mount.target, 1)
+}
+
+/// The stack that an object belongs to.
+pub(crate) fn stack_of(labels: &Labels) -> Option<&str> {
+    labels.get(LABEL_NAMESPACE).map(String::as_str)
+}

@@ -1,0 +1,56 @@
+//! Follows the tasks of a stack.
+
+pub(crate) mod progress;
+pub(crate) mod replicas;
+pub(crate) mod snapshot;
+
+use std::time::Duration;
+
+use self::snapshot::has_ended;
+use super::cluster;
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits for the tasks of the removed or stopped services whose IDs `is_removed` accepts. It warns of
+/// those on nodes that are down, which cannot report, and of services that have started meanwhile.
+pub(crate) fn wait_until_stopped(
+    ctx: &mut Context,
+    stack: &str,
+    is_removed: impl Fn(&str) -> bool,
+) -> Result<(), CliError> {
+    ctx.flush()?;
+    loop {
+        let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", stack)?;
+        let nodes: Vec<Node> = ctx.client.get("/nodes")?;
+        let mut started: Vec<Service> = cluster::list(&ctx.client, "/services", stack)?;
+        started.retain(|service| is_removed(&service.id) && !service.spec.stopped);
+        let stays = |task: &Task| {
+            task.desired_state != "shutdown"
+                && started.iter().any(|service| service.id == task.service_id)
+        };
+        let live = tasks
+            .iter()
+            .filter(|task| is_removed(&task.service_id) && !has_ended(task) && !stays(task));
+        let mut busy = nodes.iter().filter(|node| live.clone().any(|it| it.node_id == node.id));
+        if busy.clone().all(|node| node.status.state == "down") {
+            for Service { spec, .. } in &started {
+                ctx.print_error(&format!(
+                    "WARNING: another command has started service {} meanwhile, so it keeps running",
+                    spec.name
+                ))?;
+            }
+            return busy.try_for_each(|node| {
+                let name = &node.description.hostname;
+                ctx.print_error(&format!(
+                    "WARNING: node {name} is down, and stops its tasks when it reconnects"
+                ))
+            });
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

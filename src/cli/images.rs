@@ -1,0 +1,218 @@
+//! Pulls an image, or pins a service's image to the digest of its tag as Docker's client does.
+
+use crate::cli::args::image::Pull;
+use crate::cli::client::{Payload, encode};
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth;
+use crate::cli::error::CliError;
+use crate::cli::output::pull_progress;
+use crate::model::engine::image::DistributionInspect;
+use crate::model::engine::task::{Placement, Platform, TaskSpec};
+use crate::model::error_code::ErrorCode;
+use crate::model::image::reference::{Reference, has_tag};
+
+/// The image that each node builds from its own skep binary. It differs between nodes, so it is
+/// never pinned.
+const BUILTIN_IMAGE: &str = "skep/hello";
+
+/// The outcome of [`pin`]. The daemon needs it to choose an image for a tag without a digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lookup {
+    /// The image has a digest, or the user named no image.
+    Done,
+    /// The registry was not asked.
+    Skipped,
+    /// The registry does not have the image, or denies access to it.
+    NotFound,
+    /// The registry returned another error or could not be reached.
+    Failed,
+}
+
+impl Lookup {
+    /// The query parameter for a create or update request, after `separator`.
+    #[must_use]
+    pub(crate) fn parameter(self, separator: char) -> String {
+        match self {
+            Self::Done => String::new(),
+            Self::Skipped => format!("{separator}imageLookup=skipped"),
+            Self::NotFound | Self::Failed => format!("{separator}imageLookup=failed"),
+        }
+    }
+}
+
+/// Adds `:latest` if there is no tag and, if `resolve`, the image's digest and platforms. A failed
+/// registry lookup is a warning, not an error.
+///
+/// `auth` is the `X-Registry-Auth` value that the create or update request will carry, if any.
+pub(crate) fn pin(
+    ctx: &mut Context,
+    template: &mut TaskSpec,
+    resolve: bool,
+    auth: Option<&str>,
+) -> Result<Lookup, CliError> {
+    let Some(container) = &mut template.container_spec else { return Ok(Lookup::Skipped) };
+    if Reference::parse(&container.image).is_err() {
+        // The daemon reports the invalid reference.
+        return Ok(Lookup::Skipped);
+    }
+    container.image = with_tag(&container.image);
+    // The previous image's platforms do not apply to this one.
+    if let Some(placement) = &mut template.placement {
+        placement.platforms.clear();
+    }
+    let name = container.image.split([':', '@']).next();
+    if !resolve || name == Some(BUILTIN_IMAGE) || container.image.is_empty() {
+        return Ok(Lookup::Skipped);
+    }
+    let distribution = match query_registry(ctx, &container.image, auth) {
+        Ok(distribution) => distribution,
+        Err(error) if error.code() == ErrorCode::LoadedImage => return Ok(Lookup::NotFound),
+        Err(CliError::Daemon { status, message, .. }) => {
+            warn(ctx, &container.image, &message)?;
+            return Ok(if status == 404 { Lookup::NotFound } else { Lookup::Failed });
+        }
+        Err(error @ CliError::BadJson(_)) => {
+            warn(ctx, &container.image, &error.to_string())?;
+            return Ok(Lookup::Failed);
+        }
+        Err(error) => return Err(error),
+    };
+    if !container.image.contains('@') && !distribution.descriptor.digest.is_empty() {
+        container.image = format!("{}@{}", container.image, distribution.descriptor.digest);
+    }
+    let placement = template.placement.get_or_insert_with(Placement::default);
+    placement.platforms = distribution
+        .platforms
+        .into_iter()
+        .filter(|platform| platform.os != "unknown")
+        .map(|platform| Platform::for_placement(platform.os, platform.architecture))
+        .collect();
+    Ok(Lookup::Done)
+}
+
+/// Queries the registry with the credentials that nodes will have. If the registry refuses, tries
+/// the user's login and warns that nodes lack it.
+fn query_registry(
+    ctx: &mut Context,
+    image: &str,
+    auth: Option<&str>,
+) -> Result<DistributionInspect, CliError> {
+    let path = format!("/distribution/{}/json", encode(image));
+    let denied = match ctx.client.with_registry_auth(auth).get(&path) {
+        Err(error) if auth.is_none() && registry_auth::may_need_login(&error) => error,
+        result => return result,
+    };
+    let Some(login) = registry_auth::header_or_warn(ctx, image)? else {
+        return Err(registry_auth::with_advice(denied, image));
+    };
+    let distribution = ctx.client.with_registry_auth(Some(&login)).get(&path)?;
+    ctx.print_error(&format!(
+        "warning: {image} needs your login, so nodes cannot pull it; add --with-registry-auth to \
+         store the login in the cluster"
+    ))?;
+    Ok(distribution)
+}
+
+/// Copies an earlier [`pin`] result into a refetched spec, so that a retry neither queries the
+/// registry nor warns again.
+pub(crate) fn copy_pin(template: &mut TaskSpec, previous: &TaskSpec) {
+    if let (Some(container), Some(pinned)) =
+        (&mut template.container_spec, &previous.container_spec)
+    {
+        container.image.clone_from(&pinned.image);
+    }
+    if let Some(pinned) = &previous.placement {
+        let placement = template.placement.get_or_insert_default();
+        placement.platforms.clone_from(&pinned.platforms);
+    }
+}
+
+/// `nginx` is `nginx:latest`; a digest needs no tag.
+fn with_tag(image: &str) -> String {
+    if image.is_empty() || image.contains('@') || has_tag(image) || image.ends_with('/') {
+        image.to_owned()
+    } else {
+        format!("{image}:latest")
+    }
+}
+
+/// Prints the start of Docker's warning and the cause. The daemon's response adds the consequence.
+fn warn(ctx: &mut Context, image: &str, cause: &str) -> Result<(), CliError> {
+    ctx.print_error(&format!(
+        "image {image} could not be accessed on a registry to record\nits digest: {cause}"
+    ))
+}
+
+/// Downloads an image from a registry.
+pub(crate) fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
+    let image = &args.image;
+    let (name, tag) = match image.split_once('@') {
+        Some((name, digest)) => (name.to_owned(), digest.to_owned()),
+        None if has_tag(image) => {
+            let (name, tag) = image.rsplit_once(':').unwrap_or((image, "latest"));
+            (name.to_owned(), tag.to_owned())
+        }
+        None => {
+            if !args.quiet {
+                ctx.print_line("Using default tag: latest")?;
+                ctx.flush()?;
+            }
+            (image.clone(), "latest".to_owned())
+        }
+    };
+    let mut path = format!("/images/create?fromImage={}&tag={}", encode(&name), encode(&tag));
+    if let Some(platform) = &args.platform {
+        path.push_str(&format!("&platform={}", encode(platform)));
+    }
+    let login = registry_auth::header_or_warn(ctx, image)?;
+    let client = ctx.client.with_registry_auth(login.as_deref());
+    let response = client.stream("POST", &path, Payload::None)?;
+    pull_progress::render(response.body, ctx, args.quiet).map_err(|error| match login {
+        Some(_) => error,
+        None => registry_auth::with_advice(error, image),
+    })?;
+    let separator = if tag.contains(':') { '@' } else { ':' };
+    ctx.print_line(&pull_progress::canonical(&format!("{name}{separator}{tag}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::engine::container_spec::ContainerSpec;
+
+    #[test]
+    fn pinned_image_is_copied_into_a_refetched_spec() {
+        let task = |image: &str, platform: &str, constraint: &str| TaskSpec {
+            container_spec: Some(ContainerSpec {
+                image: image.to_owned(),
+                ..ContainerSpec::default()
+            }),
+            placement: Some(Placement {
+                constraints: vec![constraint.to_owned()],
+                platforms: vec![Platform {
+                    architecture: platform.to_owned(),
+                    os: "linux".to_owned(),
+                }],
+                ..Placement::default()
+            }),
+            ..TaskSpec::default()
+        };
+        let mut refetched = task("web:2", "arm64", "new");
+        copy_pin(&mut refetched, &task("web:2@sha256:ab", "amd64", "old"));
+        assert_eq!(refetched, task("web:2@sha256:ab", "amd64", "new"));
+    }
+
+    #[test]
+    fn the_tag_is_latest_where_none_is_given() {
+        for (image, full) in [
+            ("nginx", "nginx:latest"),
+            ("nginx:alpine", "nginx:alpine"),
+            ("h:5000/nginx", "h:5000/nginx:latest"),
+            ("h:5000/nginx:1", "h:5000/nginx:1"),
+            ("nginx@sha256:ab", "nginx@sha256:ab"),
+            ("", ""),
+        ] {
+            assert_eq!(with_tag(image), full);
+        }
+    }
+}

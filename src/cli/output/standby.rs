@@ -1,0 +1,65 @@
+//! Explains the effects and the problems of a standby.
+
+use crate::base::duration::format_duration;
+use crate::base::escape;
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::model::engine::standby::Standby;
+use crate::model::volume::argument;
+
+pub(crate) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    standby.excluded.iter().try_for_each(|name| {
+        ctx.print_error(&escape::single_line(&format!(
+            "The standby leaves out {name}: after a promotion, services get what {} has there. To \
+             copy it, run 'skep volume standby add --include {} {}'.",
+            standby.node_name,
+            argument(name),
+            argument(standby.data.first().unwrap_or(&standby.name))
+        )))
+    })
+}
+
+/// Says when automatic failover stops the services, and warns if they delay the failover.
+pub(crate) fn explain_lease(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    let Some(delay) = standby.settings.failover_after else { return Ok(()) };
+    // An older leader does not report the times.
+    let time = standby.stop_after.map(|it| format!(" for {}", duration(Some(it))));
+    ctx.print_error(&format!(
+        "Services that use {} stop when their node has had no leader{}.",
+        names(standby),
+        time.unwrap_or_default()
+    ))?;
+    if standby.kill_after.is_none_or(|it| it <= delay) {
+        return Ok(());
+    }
+    ctx.print_error(&format!(
+        "WARNING: a failover takes {} instead of {}, because it waits for the stop grace period. \
+         To avoid that, make the failover delay at least twice that period.",
+        duration(standby.kill_after),
+        duration(Some(delay))
+    ))
+}
+
+pub(crate) fn warn_if_no_failover(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    let (data, obstacle) = (names(standby), &standby.failover_obstacle);
+    if obstacle.is_empty() {
+        return Ok(());
+    }
+    ctx.print_error(&format!("WARNING: {data} has no automatic failover, because {obstacle}."))
+}
+
+pub(crate) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    if standby.can_copy {
+        return Ok(());
+    }
+    let (data, problem) = (names(standby), escape::single_line(&standby.problem));
+    ctx.print_error(&format!("WARNING: the standby of {data} is not being updated: {problem}"))
+}
+
+pub(crate) fn names(standby: &Standby) -> String {
+    escape::single_line(&standby.data.join(", ")).to_string()
+}
+
+pub(crate) fn duration(nanos: Option<u64>) -> String {
+    nanos.and_then(|it| i64::try_from(it).ok()).map(format_duration).unwrap_or_default()
+}
