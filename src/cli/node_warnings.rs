@@ -19,6 +19,7 @@ use crate::model::engine::diagnosis::{KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{Task, TaskSpec};
+use crate::model::node::NodeState;
 use crate::model::service::sharing::SERVICE_PREFIX;
 
 /// How long a command that does not wait for its tasks waits for warnings.
@@ -61,7 +62,7 @@ pub(super) fn add_to_json(client: &Client, documents: &mut [String]) -> Result<(
     let (mut nodes, mut asked) = (Vec::new(), Vec::new());
     for json in documents {
         let node: Node = json::decode(json)?;
-        if node.status.state != "down" {
+        if node.status.state != NodeState::Down {
             let hostname = node.description.hostname;
             nodes.push(NodeClient { client: client.on_node(&node.id), id: node.id, hostname });
             asked.push(json);
@@ -152,7 +153,9 @@ fn collect(
         all.iter().map(|it| (&*it.description.hostname, &*it.status.addr)).collect();
     let mut nodes = Vec::new();
     for (node, hostname) in all.iter().zip(labels(&names)) {
-        if node.status.state == "ready" && !(ports.is_empty() && kinds(&node.id).is_empty()) {
+        if node.status.state == NodeState::Ready
+            && !(ports.is_empty() && kinds(&node.id).is_empty())
+        {
             let (id, client) = (node.id.clone(), client.on_node(&node.id));
             nodes.push(NodeClient { id, hostname, client });
         }

@@ -1,17 +1,145 @@
-//! What the tasks of a service are doing.
+//! Fetches tasks with their verdicts, groups them by slot, and describes them.
 
+use crate::base::collections::BTreeMap;
+use crate::base::escape;
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, encode};
+use crate::cli::error::CliError;
 use crate::cli::output::age::parse_micros;
+use crate::cli::output::cause;
+use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
+use crate::model::node::NodeState;
+use crate::model::service::UpdateState;
+use crate::model::task::TaskState;
+use crate::model::verdict::Verdict;
+
+/// A task with its verdict. Its state is `pending` if the reported one hides that it does not run.
+/// The error of a lost task names its node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ObservedTask {
+    task: Task,
+    pub verdict: Verdict,
+    pub is_node_down: bool,
+}
+
+impl std::ops::Deref for ObservedTask {
+    type Target = Task;
+
+    fn deref(&self) -> &Task {
+        &self.task
+    }
+}
+
+impl ObservedTask {
+    /// `down` is the task's node, if that is down.
+    pub(crate) fn new(mut task: Task, down: Option<&Node>) -> Self {
+        let verdict = task.verdict(down.is_some());
+        if let Some(node) = down.filter(|_| verdict == Verdict::Lost) {
+            task.status.err = format!("node {} is down", node.description.hostname);
+        }
+        let is_stale = task.status.state == TaskState::Running && !verdict.is_up();
+        if is_stale || verdict == Verdict::Lost || (!task.has_ended() && task.status.awaits_data())
+        {
+            task.status.state = TaskState::Pending;
+        }
+        Self { task, verdict, is_node_down: down.is_some() }
+    }
+}
+
+/// The tasks that `filters` selects, oldest first.
+pub(crate) fn fetch(client: &Client, filters: &Filters) -> Result<Vec<ObservedTask>, CliError> {
+    let tasks = client.get(&filters.append_to("/tasks")?)?;
+    Ok(observe(tasks, &client.get::<Vec<Node>>("/nodes")?))
+}
+
+/// Returns the oldest task first.
+pub(crate) fn observe(mut tasks: Vec<Task>, nodes: &[Node]) -> Vec<ObservedTask> {
+    tasks.sort_by_cached_key(|task| parse_micros(&task.created_at));
+    let down = |task: &Task| {
+        nodes.iter().find(|it| it.id == task.node_id && it.status.state == NodeState::Down)
+    };
+    let has_successor = |task: &Task| {
+        let mut slot =
+            tasks.iter().filter(|it| (&it.service_id, it.slot) == (&task.service_id, task.slot));
+        slot.any(|it| !it.has_ended() && down(it).is_none())
+    };
+    let observe = |task: &Task| {
+        let mut observed = ObservedTask::new(task.clone(), down(task));
+        if let Some(node) = down(task).filter(|_| observed.verdict == Verdict::Lost)
+            && task.slot > 0
+            && task.desired_state == TaskState::Running
+            && !has_successor(task)
+        {
+            observed.task.status.err += &format!(
+                ", and the manager still waits for it: if it is dead, run 'skep node update \
+                 --availability drain {}'",
+                node.description.hostname
+            );
+        }
+        observed
+    };
+    tasks.iter().map(observe).collect()
+}
+
+/// The service's tasks among `tasks`, by slot. A global service has one slot for each node.
+pub(crate) fn by_slot<'a>(
+    service: &Service,
+    tasks: impl IntoIterator<Item = &'a ObservedTask>,
+) -> BTreeMap<(u64, &'a str), Vec<&'a ObservedTask>> {
+    let mut slots: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for task in tasks.into_iter().filter(|task| task.service_id == service.id) {
+        let node = if service.spec.mode.is_global() { task.node_id.as_str() } else { "" };
+        slots.entry((task.slot, node)).or_default().push(task);
+    }
+    slots
+}
+
+/// Why the service has not started on the nodes that `is_accepted` selects: the error of a task that
+/// has yet to start there, or of its predecessor. The text may be empty. Health does not count.
+pub(crate) fn start_obstacle(
+    service: &Service,
+    tasks: &[ObservedTask],
+    is_accepted: &dyn Fn(&str) -> bool,
+) -> Option<String> {
+    by_slot(service, tasks).into_values().find_map(|slot| {
+        let task = slot.iter().find(|it| {
+            matches!(it.desired_state, TaskState::Ready | TaskState::Running)
+                && !(it.verdict.has_started() && is_accepted(&it.node_id))
+        })?;
+        let last = slot.iter().rfind(|it| !it.should_run()).filter(|_| task.status.err.is_empty());
+        Some(last.unwrap_or(task).status.err.clone())
+    })
+}
+
+/// For example `task web.1 failed: exit status 1`.
+pub(crate) fn describe(task: &Task, service: &Service) -> String {
+    let slot = match task.slot {
+        0 if service.spec.mode.is_global() => format!(".{}", task.node_id),
+        0 => String::new(),
+        slot => format!(".{slot}"),
+    };
+    let (name, state) = (&service.spec.name, task.status.state);
+    let verb = match state {
+        TaskState::Failed => "",
+        TaskState::Rejected => "was ",
+        _ => "is ",
+    };
+    let error = cause::lead_with_cause(&task.status.err);
+    let colon = if error.is_empty() { "" } else { ": " };
+    format!("task {name}{slot} {verb}{state}{colon}{}", escape::single_line(&error))
+}
 
 /// The task whose failure paused the service's update or rolled it back.
 pub(crate) fn failed_task(client: &Client, service: &Service) -> Option<Task> {
     if let Some(id) = service.failed_task() {
         return client.get(&format!("/tasks/{}", encode(id))).ok().filter(|_| !id.is_empty());
     }
-    service.update_status.as_ref().filter(|update| update.state == "rollback_completed")?;
+    service
+        .update_status
+        .as_ref()
+        .filter(|update| update.state == UpdateState::RollbackCompleted)?;
     let path = Filters::default().with("service", &service.id).append_to("/tasks").ok()?;
     let tasks: Vec<Task> = client.get(&path).ok()?;
     rollback_cause(service, &Vec::from_iter(&tasks)).cloned()
@@ -20,12 +148,15 @@ pub(crate) fn failed_task(client: &Client, service: &Service) -> Option<Task> {
 /// The newest of the service's `tasks` that failed with the spec that a completed rollback has
 /// replaced. Docker's status message names that task only until the rollback completes.
 pub(crate) fn rollback_cause<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
-    let update =
-        service.update_status.as_ref().filter(|update| update.state == "rollback_completed")?;
+    let update = service
+        .update_status
+        .as_ref()
+        .filter(|update| update.state == UpdateState::RollbackCompleted)?;
     let started = parse_micros(update.started_at.as_deref()?);
     let created = |task: &&Task| parse_micros(&task.created_at);
     let earlier = tasks.iter().copied().filter(|task| created(task) < started);
     let replaced = &earlier.clone().max_by_key(created)?.spec;
-    let has_failed = |task: &Task| !task.status.err.is_empty() || task.status.state == "complete";
+    let has_failed =
+        |task: &Task| !task.status.err.is_empty() || task.status.state == TaskState::Complete;
     earlier.filter(|task| task.spec == *replaced && has_failed(task)).max_by_key(created)
 }

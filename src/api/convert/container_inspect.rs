@@ -8,9 +8,9 @@ use crate::base::time::Wall;
 use crate::daemon::executor::inspect::ContainerDetails;
 use crate::logic::worker::io::ProbeResult;
 use crate::logic::worker::{Container, HealthReport, HealthStatus};
-use crate::model::engine::container as json;
 use crate::model::engine::image::GraphDriver;
-use crate::model::engine::{Empty, Labels};
+use crate::model::engine::state::RunState;
+use crate::model::engine::{Empty, Labels, container as json};
 use crate::model::image::reference::strip_digest;
 use crate::model::network::Network;
 use crate::model::service::{Confinement, ContainerSpec, RestartCondition};
@@ -22,14 +22,14 @@ const NEVER: &str = "0001-01-01T00:00:00Z";
 const STORAGE_DRIVER: &str = "overlay2";
 
 /// `State.Status`.
-fn status(container: &Container, details: &ContainerDetails) -> &'static str {
+fn status(container: &Container, details: &ContainerDetails) -> RunState {
     match (container.pid, &container.exit) {
-        _ if container.task.only_creates() => "created",
-        (Some(_), _) if details.is_paused => "paused",
-        (Some(_), _) => "running",
-        (None, Some(_)) if container.is_restarting => "restarting",
-        (None, Some(_)) => "exited",
-        (None, None) => "created",
+        _ if container.task.only_creates() => RunState::Created,
+        (Some(_), _) if details.is_paused => RunState::Paused,
+        (Some(_), _) => RunState::Running,
+        (None, Some(_)) if container.is_restarting => RunState::Restarting,
+        (None, Some(_)) => RunState::Exited,
+        (None, None) => RunState::Created,
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn summary(
         created: int(details.created.unwrap_or(task.meta.created).0 / 1_000_000),
         ports: container_network::summary_ports(settings.ports),
         labels: labels(task, spec),
-        state: status(container, details).to_owned(),
+        state: status(container, details),
         status: status_text(container, details, now),
         host_config: json::SummaryHostConfig { network_mode: container_network::mode(task) },
         network_settings: json::SummaryNetworks { networks: settings.networks },
@@ -148,7 +148,7 @@ pub(crate) fn inspect(
 
 /// Compose shows the tag without the digest, and update checkers look that name up.
 fn image_name(task: &Task, spec: &ContainerSpec) -> String {
-    if task.is_from_compose() { strip_digest(&spec.image) } else { &spec.image }.to_owned()
+    if task.kind().is_compose() { strip_digest(&spec.image) } else { &spec.image }.to_owned()
 }
 
 /// The image's ID, or its reference if the ID is unknown.
@@ -164,7 +164,7 @@ fn state(container: &Container, details: &ContainerDetails) -> json::ContainerSt
     let time = |time: Option<Wall>| time.map_or_else(|| NEVER.to_owned(), |time| time.to_string());
     let exit = container.exit.as_ref();
     json::ContainerState {
-        status: status(container, details).to_owned(),
+        status: status(container, details),
         running: container.pid.is_some(),
         restarting: container.is_restarting,
         paused: details.is_paused,

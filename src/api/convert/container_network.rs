@@ -55,7 +55,7 @@ pub(super) fn settings(
     }
     let bridge = networks
         .get("bridge")
-        .or_else(|| networks.get("ingress").filter(|_| task.is_from_compose()))
+        .or_else(|| networks.get("ingress").filter(|_| task.kind().is_compose()))
         .cloned()
         .unwrap_or_default();
     let exposed = exposed_ports(task, image_ports).into_iter().map(|port| (port, None));
@@ -117,7 +117,7 @@ fn endpoints(task: &Task, networks: &[Arc<Network>]) -> BTreeMap<String, Endpoin
 pub(super) fn bindings(task: &Task) -> PortMap {
     let mut ports = PortMap::new();
     let ingress =
-        task.ports.iter().filter(|it| it.mode == PublishMode::Ingress && task.is_from_compose());
+        task.ports.iter().filter(|it| it.mode == PublishMode::Ingress && task.kind().is_compose());
     for port in task.status.ports.iter().chain(ingress) {
         let key = format!("{}/{}", port.target, service::port(port).protocol);
         ports.entry(key).or_default().get_or_insert_default().push(PortBinding {

@@ -1,21 +1,20 @@
 //! Converts nodes to Engine API JSON.
 
+use super::int;
 use crate::api::errors::ApiError;
 use crate::base::base64;
 use crate::daemon::requests::Tokens;
 use crate::logic::manager::io::View;
-use crate::model::engine::Version;
-use crate::model::engine::node as json;
+use crate::model::engine::state::Reachability;
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::engine::task::{
     DiscreteGenericResource, GenericResource, NamedGenericResource, Platform, Resources,
 };
+use crate::model::engine::{Version, node as json};
 use crate::model::node::{Availability, Node, NodeState, Role};
 use crate::model::resource::Generic;
 use crate::model::security::pem;
 use crate::model::status::OUTBOUND_ONLY;
-
-use super::int;
 
 /// Supported log drivers, sorted by name.
 pub(crate) const LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
@@ -65,7 +64,7 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
             tls_info,
         },
         status: json::NodeStatus {
-            state: state.as_str().to_owned(),
+            state,
             message: description.outbound_only.map_or_else(String::new, |lan| {
                 format!("{OUTBOUND_ONLY}, relayed by the managers; its own address is {}", lan.ip())
             }),
@@ -76,10 +75,9 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
                 leader: Some(node.id) == view.leader,
                 reachability: match state {
                     // The manager is not a Raft voter yet, so it does not count towards quorum.
-                    NodeState::Ready if !view.voters.contains(&node.id) => "unknown",
+                    NodeState::Ready if !view.voters.contains(&node.id) => Reachability::Unknown,
                     _ => state.reachability(),
-                }
-                .to_owned(),
+                },
                 addr: addr.clone(),
             }
         }),
@@ -191,10 +189,10 @@ mod tests {
                 .manager_status
                 .map(|status| status.reachability)
         };
-        assert_eq!(reachability(&view, NodeState::Ready).as_deref(), Some("unknown"));
+        assert_eq!(reachability(&view, NodeState::Ready), Some(Reachability::Unknown));
         assert_eq!(reachability(&view, NodeState::Down), None, "it was demoted and has left");
         view.voters.insert(it.id);
-        assert_eq!(reachability(&view, NodeState::Ready).as_deref(), Some("reachable"));
-        assert_eq!(reachability(&view, NodeState::Down).as_deref(), Some("unreachable"));
+        assert_eq!(reachability(&view, NodeState::Ready), Some(Reachability::Reachable));
+        assert_eq!(reachability(&view, NodeState::Down), Some(Reachability::Unreachable));
     }
 }

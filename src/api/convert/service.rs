@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
+use super::{as_written, container, nanos, network};
 use crate::api::version::ApiVersion;
 use crate::base::time::Wall;
 use crate::logic::manager::io::View;
-use crate::model::engine::service as json;
-use crate::model::engine::{Empty, Version};
+use crate::model::engine::{Empty, Version, service as json};
 use crate::model::node::NodeState;
 use crate::model::protocol::route::Source;
 use crate::model::service::{
@@ -14,8 +14,6 @@ use crate::model::service::{
     UpdateConfig, UpdateOrder, UpdateStatus,
 };
 use crate::model::task::{Address, TaskState};
-
-use super::{as_written, container, nanos, network};
 
 /// The API version that removed `Networks` from the top of a spec.
 const TOP_NETWORKS_REMOVED: ApiVersion = ApiVersion(44);
@@ -191,7 +189,7 @@ fn update_config(config: &UpdateConfig) -> json::UpdateConfig {
 
 fn update_status(status: &UpdateStatus) -> json::UpdateStatus {
     json::UpdateStatus {
-        state: status.state.as_str().to_owned(),
+        state: status.state,
         started_at: status.started.map(|time| time.to_string()),
         completed_at: status.completed.map(|time| time.to_string()),
         message: status.message.clone(),

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
+use super::{container, network, node, service};
 use crate::api::version::API_VERSION;
 use crate::base::collections::BTreeMap;
 use crate::base::id::ServiceId;
 use crate::logic::manager::io::View;
-use crate::model::engine::Version;
-use crate::model::engine::task as json;
+use crate::model::engine::{Version, task as json};
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
-
-use super::{container, network, node, service};
 
 /// The written task templates that were already restored, which is slow.
 type Templates = BTreeMap<ServiceId, json::TaskSpec>;
@@ -59,10 +57,10 @@ fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
         service_id: task.service.to_string(),
         slot: task.slot,
         node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
-        desired_state: task.desired.as_str().to_owned(),
+        desired_state: task.desired,
         status: json::TaskStatus {
             timestamp: status.timestamp.to_string(),
-            state: status.state.as_str().to_owned(),
+            state: status.state,
             message: status.message.clone(),
             err: status.err.clone(),
             unhealthy: status.is_unhealthy(),

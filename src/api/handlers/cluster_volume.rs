@@ -9,6 +9,7 @@ use crate::daemon::engine::Engine;
 use crate::daemon::error::RequestError;
 use crate::logic::manager::io::{Command, CommandError, View};
 use crate::logic::volume_usage::{self, VolumeCopy, problems};
+use crate::model::engine::state::CopyNodeState;
 use crate::model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};
 use crate::model::node::{Availability, NodeState};
 use crate::model::volume::{ClaimCommand, is_bind};
@@ -94,12 +95,12 @@ fn send(engine: &dyn Engine, command: Command) -> Result<Reply, ApiError> {
 fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
     let node = view.nodes.iter().find(|(node, _)| node.id == copy.node);
     let state = match node.map(|(node, state)| (*state, node.spec.availability)) {
-        None => "removed",
-        Some((NodeState::Down, _)) => "down",
-        Some((NodeState::Unknown, _)) => "unknown",
-        Some((NodeState::Ready, Availability::Drain)) => "drained",
-        Some((NodeState::Ready, Availability::Pause)) => "paused",
-        Some((NodeState::Ready, Availability::Active)) => "ready",
+        None => CopyNodeState::Removed,
+        Some((NodeState::Down, _)) => CopyNodeState::Down,
+        Some((NodeState::Unknown, _)) => CopyNodeState::Unknown,
+        Some((NodeState::Ready, Availability::Drain)) => CopyNodeState::Drained,
+        Some((NodeState::Ready, Availability::Pause)) => CopyNodeState::Paused,
+        Some((NodeState::Ready, Availability::Active)) => CopyNodeState::Ready,
     };
     let reported = node.and_then(|(node, _)| node.volume(&copy.name));
     let record = view.volumes.get(&copy.name).cloned().unwrap_or_default();
@@ -122,7 +123,7 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
         name: copy.name,
         node_id: copy.node.to_string(),
         node_name: copy.node_name,
-        node_state: state.to_owned(),
+        node_state: state,
         claimed: copy.claimed,
         services: copy.services.into_iter().collect(),
     }

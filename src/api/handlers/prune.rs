@@ -68,7 +68,7 @@ pub(super) fn containers(engine: &dyn Engine, request: &ApiRequest<'_>) -> Resul
     let mut report = ContainersPruneReport::default();
     let all = container::list_local(engine)?;
     let mut kept = container::listed(&all);
-    kept.retain(|it| it.task.is_from_compose());
+    kept.retain(|it| it.task.kind().is_compose());
     for container in all {
         let task = &container.task;
         let may_start_again = kept.iter().any(|it| it.task.container_id() == task.container_id());

@@ -7,7 +7,6 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::logic::manager::io::View;
 use crate::logic::volume_usage::unclaimed_bind_warning;
-use crate::model::compose_labels::is_one_off;
 use crate::model::image::reference::Reference;
 use crate::model::local_data::LABEL_NAMESPACE;
 use crate::model::protocol::delivery::clean_path;
@@ -83,7 +82,7 @@ pub(super) fn image_volumes_warning(
     paths: &[String],
 ) -> Option<String> {
     let image = Reference::parse(&spec.task.container.image).ok().filter(|_| !paths.is_empty())?;
-    if spec.task.container.options.await_attach || is_one_off(&spec.labels) {
+    if spec.kind().is_one_off() {
         return None;
     }
     if !keeps_image_volumes(view, spec) {

@@ -42,7 +42,7 @@ impl SharedLogs {
             if lasting.iter().any(|it| is_rival(it) && rank(it) > rank(task)) {
                 return false;
             }
-            if !task.is_from_compose() || self.0.contains_key(&task.id) {
+            if !task.kind().is_compose() || self.0.contains_key(&task.id) {
                 return true;
             }
             let previous = self.0.iter().find(|it| it.1.container == container).map(|it| *it.0);

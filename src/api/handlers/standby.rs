@@ -16,6 +16,7 @@ use crate::logic::standby::io::Status;
 use crate::logic::standby::lease::failover_obstacle;
 use crate::logic::standby::request::add_command;
 use crate::model::engine::standby as json;
+use crate::model::engine::state::StandbyState;
 use crate::model::node::NodeState;
 use crate::model::standby::{
     EXCLUSION_LEVEL, Freshness, Goal, Method, Phase, Standby, StandbyCommand,
@@ -238,7 +239,9 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     };
     let settings = record.settings;
     let state = match record.state() {
-        "current" if view.nodes.iter().all(|(it, _)| it.id != record.node) => "behind",
+        StandbyState::Current if view.nodes.iter().all(|(it, _)| it.id != record.node) => {
+            StandbyState::Behind
+        }
         state => state,
     };
     let nodes = &mut view.nodes.iter().map(|it| it.0.as_ref());
@@ -255,7 +258,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         holder_name: name(record.copied.holder),
         node_id: record.node.to_string(),
         node_name: name(record.node),
-        state: state.to_owned(),
+        state,
         settings: json::StandbySettings {
             interval: Some(settings.interval.as_nanos()),
             failover_after: settings.failover_after.map(Span::as_nanos),

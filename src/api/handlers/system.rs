@@ -16,6 +16,7 @@ use crate::daemon::node_info::HostInfo;
 use crate::logic::manager::io::View;
 use crate::logic::volume_usage::problems;
 use crate::model::engine::Labels;
+use crate::model::engine::state::Membership;
 use crate::model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,
     SwarmInfo, SystemVersion,
@@ -131,8 +132,8 @@ pub(super) fn info(engine: &dyn Engine, query: &Query) -> Result<Reply, ApiError
             info.id = node.to_string();
             info.swarm = local_swarm_info(engine, node)?;
         }
-        SwarmState::Inactive => info.swarm.local_node_state = "inactive".to_owned(),
-        SwarmState::Locked => info.swarm.local_node_state = "locked".to_owned(),
+        SwarmState::Inactive => info.swarm.local_node_state = Membership::Inactive,
+        SwarmState::Locked => info.swarm.local_node_state = Membership::Locked,
     }
     Ok(Reply::json(&info))
 }
@@ -218,7 +219,7 @@ fn local_swarm_info(engine: &dyn Engine, node: NodeId) -> Result<SwarmInfo, ApiE
     Ok(SwarmInfo {
         node_id: node.to_string(),
         node_addr: address,
-        local_node_state: "active".to_owned(),
+        local_node_state: Membership::Active,
         remote_managers: managers.into_iter().map(peer).collect(),
         ..SwarmInfo::default()
     })
@@ -246,7 +247,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
     SwarmInfo {
         node_id: view.node.map(|id| id.to_string()).unwrap_or_default(),
         node_addr: local_node.map(|(node, _)| node.address.clone()).unwrap_or_default(),
-        local_node_state: "active".to_owned(),
+        local_node_state: Membership::Active,
         control_available: true,
         error: String::new(),
         nodes: view.nodes.len() as u64,

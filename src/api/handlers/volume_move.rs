@@ -87,7 +87,7 @@ fn to_json(
         services: current.services.clone(),
         from: current.from_name.clone(),
         to: current.to_name.clone(),
-        phase: current.phase.as_str().to_owned(),
+        phase: current.phase,
         bytes_done: progress.done,
         bytes_total: progress.total,
         waiting: progress.waiting,

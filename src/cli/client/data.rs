@@ -8,6 +8,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::volume::DataStatus;
+use crate::model::node::NodeState;
 
 /// Longer than a node waits for a file system that hangs.
 const TIMEOUT_SECS: u64 = 8;
@@ -32,7 +33,8 @@ pub(crate) fn inspect(
 ) -> Statuses {
     let unknown: BTreeMap<_, _> = nodes.iter().map(|node| (node.id.clone(), None)).collect();
     let mut statuses: Statuses = names.iter().map(|it| (it.clone(), unknown.clone())).collect();
-    let asked = nodes.iter().filter(|node| node.status.state != "down" && !names.is_empty());
+    let asked =
+        nodes.iter().filter(|node| node.status.state != NodeState::Down && !names.is_empty());
     let asked = asked.map(|node| NodeClient {
         id: node.id.clone(),
         hostname: node.description.hostname.clone(),

@@ -7,6 +7,7 @@ use crate::base::sync::Mutex;
 use crate::cli::error::{CliError, error_line};
 use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
+use crate::model::node::NodeState;
 
 /// Maximum number of concurrent requests. The others wait.
 const REQUESTS_MAX: usize = 16;
@@ -33,7 +34,7 @@ pub(crate) fn reachable(client: &Client) -> Result<Vec<NodeClient>, CliError> {
     let mut nodes = Vec::new();
     for node in client.get::<Vec<Node>>("/nodes")? {
         let hostname = node.description.hostname;
-        if node.status.state == "down" {
+        if node.status.state == NodeState::Down {
             error_line(&format!("skep: warning: node {hostname} is down and is left out"))?;
         } else {
             nodes.push(NodeClient { client: client.on_node(&node.id), id: node.id, hostname });

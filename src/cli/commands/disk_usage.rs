@@ -14,6 +14,7 @@ use crate::cli::text::{ellipsis, short_id};
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::disk_usage::DiskUsage;
 use crate::model::engine::image::ImageSummary;
+use crate::model::engine::state::RunState;
 use crate::model::engine::volume::Volume;
 use crate::model::image::reference::strip_digest;
 
@@ -100,7 +101,7 @@ pub(crate) fn run(args: &Df, ctx: &mut Context) -> Result<(), CliError> {
 /// One row for each type of object. The build cache is always empty, but scripts expect its row.
 fn summary_rows(usage: &DiskUsage) -> [Row; 4] {
     let images = usage.images.iter().map(|it| (it.containers > 0, it.size - it.shared_size));
-    let containers = usage.containers.iter().map(|it| (it.state == "running", it.size_rw));
+    let containers = usage.containers.iter().map(|it| (it.state == RunState::Running, it.size_rw));
     let volumes = usage.volumes.iter().filter_map(|it| it.usage_data.as_ref());
     [
         summary_row("Images", images, Some(usage.layers_size)),

@@ -13,8 +13,7 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, error_line, plain};
 use crate::cli::node_warnings;
 use crate::cli::output::age;
-use crate::cli::output::format;
-use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::format::{self, Listing, Row, row};
 use crate::cli::output::table::natural_cmp;
 use crate::cli::text::{capitalize, write_if_set};
 use crate::model::engine::Warnings;
@@ -169,12 +168,12 @@ fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
 
 fn node_row(node: &Node, swarm: &SwarmInfo) -> Row {
     let manager = node.manager_status.as_ref().map_or(String::new(), |status| {
-        if status.leader { "Leader".to_owned() } else { capitalize(&status.reachability) }
+        if status.leader { "Leader".to_owned() } else { capitalize(status.reachability.as_str()) }
     });
     let mut cells = row([
         ("ID", node.id.clone()),
         ("Hostname", node.description.hostname.clone()),
-        ("Status", capitalize(&node.status.state)),
+        ("Status", capitalize(node.status.state.as_str())),
         ("Availability", capitalize(&node.spec.availability)),
         ("ManagerStatus", manager),
         ("EngineVersion", node.description.engine.engine_version.clone()),
@@ -244,7 +243,7 @@ fn write_pretty(out: &mut String, node: &Node) -> fmt::Result {
     }
     writeln!(out, "Hostname:              \t{}", description.hostname)?;
     writeln!(out, "Joined at:             \t{}", age::format_date(&node.created_at))?;
-    writeln!(out, "Status:\n State:\t\t\t{}", capitalize(&node.status.state))?;
+    writeln!(out, "Status:\n State:\t\t\t{}", capitalize(node.status.state.as_str()))?;
     write_if_set(out, " Message:\t\t", &capitalize(&node.status.message))?;
     writeln!(out, " Availability:         \t{}", capitalize(&node.spec.availability))?;
     write_if_set(out, " Address:\t\t", &node.status.addr)?;
@@ -253,7 +252,7 @@ fn write_pretty(out: &mut String, node: &Node) -> fmt::Result {
     }
     if let Some(status) = &node.manager_status {
         writeln!(out, "Manager Status:\n Address:\t\t{}", status.addr)?;
-        writeln!(out, " Raft Status:\t\t{}", capitalize(&status.reachability))?;
+        writeln!(out, " Raft Status:\t\t{}", capitalize(status.reachability.as_str()))?;
         writeln!(out, " Leader:\t\t{}", if status.leader { "Yes" } else { "No" })?;
     }
     let platform = &description.platform;

@@ -17,6 +17,7 @@ use crate::cli::json;
 use crate::cli::output::template::Template;
 use crate::cli::text::write_if_set;
 use crate::model::dispatcher::Dispatcher;
+use crate::model::engine::state::Membership;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::{Info, SwarmInfo, SystemVersion};
 
@@ -218,7 +219,7 @@ fn write_security_option(out: &mut String, option: &str) -> fmt::Result {
 
 fn swarm(out: &mut String, swarm: &SwarmInfo) -> fmt::Result {
     writeln!(out, " Swarm: {}", swarm.local_node_state)?;
-    if matches!(swarm.local_node_state.as_str(), "" | "inactive" | "locked") {
+    if swarm.local_node_state != Membership::Active {
         return Ok(());
     }
     writeln!(out, "  NodeID: {}", swarm.node_id)?;

@@ -11,12 +11,11 @@ use crate::cli::args::backup::Takeover;
 use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
-use crate::cli::json;
 use crate::cli::output::age;
+use crate::cli::{json, tasks};
 use crate::model::engine::restore::{Promotion, RestoreStatus, TakeoverPlan};
 use crate::model::engine::service::Service;
 use crate::model::engine::swarm::InitRequest;
-use crate::model::engine::task::Task;
 
 /// How long the command waits for tasks to start. The leader continues afterwards.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -152,20 +151,11 @@ fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<Strin
     });
     ctx.flush()?;
     loop {
-        let mut tasks: Vec<Task> = ctx.client.get("/tasks")?;
-        tasks.retain(|task| {
-            // After a reboot, a task stays in its state, but has no process.
-            let has_process = task.status.container_status.as_ref().is_some_and(|it| it.pid != 0);
-            let has_started = match &*task.status.state {
-                "running" => has_process,
-                state => matches!(state, "starting" | "complete"),
-            };
-            matches!(&*task.desired_state, "ready" | "running")
-                && (!has_started || plan.lost.iter().any(|it| it.id == task.node_id))
-        });
+        let tasks = tasks::fetch(&ctx.client, &<_>::default())?;
+        let has_survived = |node: &str| plan.lost.iter().all(|it| it.id != node);
         let waiting = Vec::from_iter(services.iter().filter_map(|service| {
-            let status = &tasks.iter().find(|it| it.service_id == service.id)?.status;
-            let cause = if status.err.is_empty() { "it may need more time" } else { &status.err };
+            let error = tasks::start_obstacle(service, &tasks, &has_survived)?;
+            let cause = if error.is_empty() { "it may need more time" } else { &error };
             let name = &service.spec.name;
             Some(format!("service {name} has not started: {cause}: see 'skep service ps {name}'"))
         }));

@@ -10,7 +10,9 @@ use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{LocalTasks, Task};
 use crate::model::image::reference::strip_digest;
+use crate::model::node::NodeState;
 use crate::model::status::Wait;
+use crate::model::task::TaskState;
 
 /// The route that lists the tasks of the daemon's own node.
 pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
@@ -89,7 +91,7 @@ impl<'a> NameResolver<'a> {
     fn look_up_node(&mut self, id: &str) -> &String {
         self.nodes.entry(id.to_owned()).or_insert_with(|| {
             let node: Node = self.client.get(&format!("/nodes/{}", encode(id))).unwrap_or_default();
-            if node.status.state == "down" {
+            if node.status.state == NodeState::Down {
                 self.down.insert(id.to_owned());
             }
             let mut names = [node.spec.name, node.description.hostname].into_iter();
@@ -99,7 +101,7 @@ impl<'a> NameResolver<'a> {
 
     /// Whether the task's last reported state is stale, because its node is down.
     fn is_lost(&mut self, task: &Task) -> bool {
-        if has_ended(task) || task.node_id.is_empty() {
+        if task.has_ended() || task.node_id.is_empty() {
             return false;
         }
         self.look_up_node(&task.node_id);
@@ -154,18 +156,9 @@ pub(crate) fn rows(
     out
 }
 
-fn precedence(task: &Task) -> u8 {
-    let should_run = matches!(task.desired_state.as_str(), "running" | "ready" | "complete");
-    match task.status.state.as_str() {
-        "running" if should_run => 0,
-        _ if should_run && !has_ended(task) => 1,
-        _ => 2,
-    }
-}
-
-pub(super) fn has_ended(task: &Task) -> bool {
-    let state = task.status.state.as_str();
-    matches!(state, "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned")
+fn precedence(task: &Task) -> (bool, bool) {
+    let is_history = !task.should_run() || task.has_ended();
+    (is_history, is_history || task.status.state != TaskState::Running)
 }
 
 /// What the task waits for: ` (downloading 12MB/50MB)` or ` (next try in 6 s)`.
@@ -193,7 +186,7 @@ fn task_row(
     now: i64,
 ) -> Row {
     let image = task.spec.container_spec.as_ref().map_or("", |spec| spec.image.as_str());
-    let is_history = has_ended(task) || task.desired_state == "shutdown";
+    let is_history = task.has_ended() || task.desired_state == TaskState::Shutdown;
     let limit = if is_history { ERROR_CHARS_MAX } else { WAITING_ERROR_CHARS_MAX };
     let error = match task.status.err.as_str() {
         "" => String::new(),
@@ -204,14 +197,14 @@ fn task_row(
     let state = if names.is_lost(task) {
         "Lost (node is down)".to_owned()
     } else {
-        format!("{} {age}{}", capitalize(&task.status.state), state_suffix(task, now))
+        format!("{} {age}{}", capitalize(task.status.state.as_str()), state_suffix(task, now))
     };
     row([
         ("ID", if short_ids { short_id(&task.id) } else { task.id.clone() }),
         ("Name", name),
         ("Image", if trunc { strip_digest(image).to_owned() } else { image.to_owned() }),
         ("Node", names.node(&task.node_id)),
-        ("DesiredState", capitalize(&task.desired_state)),
+        ("DesiredState", capitalize(task.desired_state.as_str())),
         ("CurrentState", state),
         ("Error", error),
         ("Ports", ports(&task.status.port_status.ports)),

@@ -8,16 +8,17 @@ use crate::cli::args::swarm::{UnlockKey as UnlockKeyArgs, Update};
 use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
 use crate::cli::input::prompt;
+use crate::model::engine::state::Membership;
 use crate::model::engine::swarm::{Swarm, UnlockKey};
 use crate::model::floating_ip;
 
 /// Unlocks this manager with a key from the terminal or from standard input.
 pub(crate) fn unlock(ctx: &mut Context) -> Result<(), CliError> {
     let info = ctx.client.brief_info()?;
-    match info.swarm.local_node_state.as_str() {
-        "locked" => {}
-        "" | "inactive" => return Err(plain("Error: This node is not part of a swarm")),
-        _ => return Err(plain("Error: swarm is not locked")),
+    match info.swarm.local_node_state {
+        Membership::Locked => {}
+        Membership::Inactive => return Err(plain("Error: This node is not part of a swarm")),
+        Membership::Active => return Err(plain("Error: swarm is not locked")),
     }
     let unlock_key = prompt::read_hidden_line(ctx, "Enter unlock key: ")?;
     ctx.client.post("/swarm/unlock", &UnlockKey { unlock_key }).map(drop)

@@ -1,16 +1,15 @@
 //! The `volume` subcommands.
 
+use super::service::flags::labels;
+use super::service::update::warn;
 use crate::base::units::human_size;
 use crate::cli::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, encode};
-use crate::cli::commands::service::flags::labels;
-use crate::cli::commands::service::update::warn;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, error_line, plain};
 use crate::cli::json;
-use crate::cli::output::format;
-use crate::cli::output::format::{Listing, Row, row, with_labels};
+use crate::cli::output::format::{self, Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
@@ -156,7 +155,7 @@ fn cluster_volume_row(volume: &ClusterVolume, standbys: &[Standby]) -> Row {
         ("Name", volume.name.clone()),
         ("Node", volume.node_name.clone()),
         ("NodeID", volume.node_id.clone()),
-        ("NodeState", capitalize(&volume.node_state)),
+        ("NodeState", capitalize(volume.node_state.as_str())),
         ("Claimed", if volume.claimed { "yes" } else { "no" }.to_owned()),
         ("Services", volume.services.join(",")),
         ("MovingTo", volume.moving_to.clone()),

@@ -22,6 +22,7 @@ use crate::model::engine::volume::{
 };
 use crate::model::local_data::overlaps;
 use crate::model::volume::argument;
+use crate::model::volume_move::Phase;
 
 const PATH: &str = "/skep/volume-moves";
 
@@ -233,8 +234,8 @@ fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliEr
     let mut bar = ProgressBar::new(&label(&current), None);
     let mut phase_since = Instant::now();
     loop {
-        let is_cleanup = matches!(current.phase.as_str(), "published" | "aborting");
-        if matches!(current.phase.as_str(), "completed" | "failed")
+        let is_cleanup = matches!(current.phase, Phase::Published | Phase::Aborting);
+        if matches!(current.phase, Phase::Completed | Phase::Failed)
             || (is_cleanup && phase_since.elapsed() >= CLEANUP_WAIT_MAX)
         {
             drop(bar);
@@ -301,13 +302,13 @@ fn poll(current: &VolumeMove, client: &Client) -> Result<VolumeMove, CliError> {
 fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
     let VolumeMove { from, to, error, .. } = ended;
     let volumes = named("volume", &ended.volumes);
-    let note = match ended.phase.as_str() {
-        "aborting" | "failed" => {
+    let note = match ended.phase {
+        Phase::Aborting | Phase::Failed => {
             return Err(plain(format!(
                 "cannot move {volumes} to {to}: {error}. The data is still on {from}."
             )));
         }
-        "published" => format!(". The old copy on {from} has yet to be removed."),
+        Phase::Published => format!(". The old copy on {from} has yet to be removed."),
         _ if error.is_empty() => String::new(),
         _ => format!(". The old copy stays on {from}: {error}"),
     };
@@ -342,11 +343,11 @@ fn move_row(it: &VolumeMove) -> Row {
 }
 
 fn state(current: &VolumeMove) -> &str {
-    match current.phase.as_str() {
-        "stopping" => "final copy",
-        "committed" => "switching",
-        "published" => "cleaning up",
-        phase => phase,
+    match current.phase {
+        Phase::Stopping => "final copy",
+        Phase::Committed => "switching",
+        Phase::Published => "cleaning up",
+        phase => phase.as_str(),
     }
 }
 

@@ -13,6 +13,7 @@ use crate::cli::output::age;
 use crate::cli::output::table::{align, natural_cmp};
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
+use crate::model::engine::state::{CopyNodeState, StandbyState};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::volume::{argument, describe, is_bind};
 use crate::model::volume_copy::LEVEL;
@@ -44,7 +45,9 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     // An older daemon has no standbys.
     let standbys = crate::cli::client::standbys::fetch(&ctx.client).unwrap_or_default();
     if let Some(node) = to.as_ref().filter(|it| !has_copy(it, &copies))
-        && standbys.iter().any(|it| it.covers(name) && matches!(&*it.state, "current" | "behind"))
+        && standbys.iter().any(|it| {
+            it.covers(name) && matches!(it.state, StandbyState::Current | StandbyState::Behind)
+        })
     {
         return Err(plain(format!(
             "{} has no files of {subject}, but a standby has: use them with 'skep volume promote \
@@ -106,9 +109,9 @@ fn fetch(client: &Client, name: &str) -> Result<Vec<NodeCopy>, CliError> {
         node_id: node.id,
         node_name: node.description.hostname,
         node_state: match node.spec.availability.as_str() {
-            "drain" => "drained".to_owned(),
-            "pause" => "paused".to_owned(),
-            _ => node.status.state,
+            "drain" => CopyNodeState::Drained,
+            "pause" => CopyNodeState::Paused,
+            _ => CopyNodeState::from_name(node.status.state.as_str()).unwrap_or_default(),
         },
         ..ClusterVolume::default()
     }));
@@ -119,7 +122,10 @@ fn fetch(client: &Client, name: &str) -> Result<Vec<NodeCopy>, CliError> {
 
 impl NodeCopy {
     fn is_unavailable(&self) -> bool {
-        matches!(self.listed.node_state.as_str(), "down" | "drained" | "removed")
+        matches!(
+            self.listed.node_state,
+            CopyNodeState::Down | CopyNodeState::Drained | CopyNodeState::Removed
+        )
     }
 
     fn is_missing(&self) -> bool {
@@ -195,7 +201,7 @@ fn table(copies: &[NodeCopy]) -> String {
         };
         let ClusterVolume { node_name, node_state, claimed, .. } = &copy.listed;
         let (node, claimed) = (sanitize(node_name), if *claimed { "yes" } else { "no" });
-        lines.push(format!("{node}\t{}\t{claimed}\t{measured}", capitalize(node_state)));
+        lines.push(format!("{node}\t{}\t{claimed}\t{measured}", capitalize(node_state.as_str())));
     }
     align(&lines)
 }

@@ -3,12 +3,12 @@
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, data};
 use crate::cli::error::CliError;
+use crate::cli::tasks::{self, ObservedTask};
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::network::NetworkResource;
 use crate::model::engine::node::Node;
 use crate::model::engine::reflect::Reflect;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 
 /// The state against which a deploy is planned.
@@ -21,21 +21,21 @@ pub(crate) struct Cluster {
     /// The claimed bind sources.
     pub binds: Vec<ClusterVolume>,
     /// The tasks of the stack.
-    pub tasks: Vec<Task>,
+    pub tasks: Vec<ObservedTask>,
     pub feature_level: u32,
 }
 
 impl Cluster {
     pub(crate) fn fetch(client: &Client, stack: &str) -> Result<Self, CliError> {
-        let nodes = client.get("/nodes")?;
+        let nodes: Vec<Node> = client.get("/nodes")?;
         let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
         Ok(Self {
-            nodes,
             services: client.get("/services")?,
             networks: client.get("/networks")?,
             volumes,
             binds,
-            tasks: list(client, "/tasks", stack)?,
+            tasks: tasks::observe(list(client, "/tasks", stack)?, &nodes),
+            nodes,
             feature_level: data::feature_level(client)?,
         })
     }
@@ -69,4 +69,9 @@ pub(crate) fn list<T: Reflect + Default>(
     stack: &str,
 ) -> Result<Vec<T>, CliError> {
     client.get(&Filters::default().with("label", &label_filter(stack)).append_to(path)?)
+}
+
+/// The stack's tasks, oldest first.
+pub(crate) fn tasks(client: &Client, stack: &str) -> Result<Vec<ObservedTask>, CliError> {
+    tasks::fetch(client, &Filters::default().with("label", &label_filter(stack)))
 }

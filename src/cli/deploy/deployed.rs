@@ -7,9 +7,9 @@ use super::spec::key_of;
 use crate::cli::client::{Client, nodes};
 use crate::cli::error::{CliError, plain};
 use crate::compose::project::Project;
-use crate::model::compose_labels::is_one_off;
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::service::Service;
+use crate::model::engine::state::RunState;
 use crate::model::engine::stream::DETAIL_SERVICE;
 
 /// A project as the cluster has it.
@@ -89,7 +89,7 @@ impl Deployed {
 
     /// The services that the command applies to, without one-off tasks.
     pub(crate) fn selected(&self) -> Vec<&Service> {
-        let regular = self.services.iter().filter(|it| !is_one_off(&it.spec.labels));
+        let regular = self.services.iter().filter(|it| !it.spec.kind().is_one_off());
         regular.filter(|it| self.selects(key_of(&it.spec))).collect()
     }
 
@@ -115,12 +115,12 @@ impl Deployed {
     pub(crate) fn container_names(
         &self,
         client: &Client,
-        states: &[&str],
+        states: &[RunState],
     ) -> Result<Vec<String>, CliError> {
         let containers = self.containers(client)?;
         Ok(containers
             .iter()
-            .filter(|it| states.contains(&&*it.0.state))
+            .filter(|it| states.contains(&it.0.state))
             .map(|it| name_of(&it.0))
             .collect())
     }

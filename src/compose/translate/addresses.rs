@@ -36,15 +36,12 @@ pub(super) fn parse(settings: &Field<'_>, network: &Field<'_>) -> String {
 pub(super) fn reserve(scope: &Scope<'_>, services: &mut [Service]) {
     let mut owners = BTreeMap::new();
     for ((key, field), Service { spec, .. }) in scope.services().into_iter().zip(&*services) {
-        let replicas = spec.mode.replicated.as_ref().and_then(|it| it.replicas);
-        let tasks =
-            replicas.or(spec.mode.replicated_job.as_ref().and_then(|it| it.total_completions));
         for network in spec.task_template.networks.iter().filter(|it| !it.ipv4_address.is_empty()) {
             let address = &network.ipv4_address;
             if let Some(other) = owners.insert(address.clone(), key) {
                 field.error(format!("{other} has the address {address} too: choose another"));
             }
-            if tasks.is_none_or(|it| it > 1) {
+            if spec.mode.count().is_none_or(|it| it > 1) {
                 field.error(
                     "a fixed address belongs to one task: use one replica, or remove ipv4_address",
                 );

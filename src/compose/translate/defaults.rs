@@ -5,20 +5,15 @@ use super::field::Field;
 use crate::base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
 use crate::compose::node::Node;
 use crate::compose::stack::{Condition, Defaults, Dependency, Service};
-use crate::model::compose_labels::{
-    CONFIG_FILES, CONTAINER_NAME, DEPENDS_ON, ONE_OFF, PROJECT, SERVICE,
-};
+use crate::model::compose_labels::{CONFIG_FILES, CONTAINER_NAME, DEPENDS_ON};
 use crate::model::engine::service::PortConfig;
 use crate::model::service::RestartPolicy;
 
 /// Adds Compose's labels and defaults to the service that the file calls `key`.
 pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service) {
     let spec = &mut service.spec;
+    spec.mark_compose(scope.stack, key);
     let container = spec.task_template.container_spec.get_or_insert_default();
-    for (label, value) in [(PROJECT, scope.stack), (SERVICE, key), (ONE_OFF, "False")] {
-        container.labels.insert(label.to_owned(), value.to_owned());
-        spec.labels.insert(label.to_owned(), value.to_owned());
-    }
     // A job's slots start at 0, so the names of its container and volumes cannot
     // be derived from the slot.
     if spec.mode.replicated_job.as_ref().is_some_and(|job| job.total_completions <= Some(1)) {

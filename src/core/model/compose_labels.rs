@@ -1,4 +1,6 @@
 //! Docker Compose's labels, which `compose up` sets in addition to the label of the stack.
+//!
+//! [`super::kind`] decodes the labels that select behaviour.
 
 use std::ops::RangeInclusive;
 
@@ -49,16 +51,16 @@ pub const COMPOSE_VERSION: &str = "5.5.1";
 pub const RECREATED: &str = "skep.recreated";
 
 /// On services: `skep run` or `skep create` has made the service, so it belongs on the user's node.
-pub const STANDALONE: &str = "skep.standalone";
+pub(super) const STANDALONE: &str = "skep.standalone";
 
 /// On services: the leader removes the service once its tasks have ended.
-pub const AUTO_REMOVE: &str = "skep.auto-remove";
+pub(super) const AUTO_REMOVE: &str = "skep.auto-remove";
 
 /// On services: the `ForceUpdate` of the task to which a client will attach.
-pub const AWAIT_CLIENT: &str = "skep.await-client";
+pub(super) const AWAIT_CLIENT: &str = "skep.await-client";
 
 /// On services: the `ForceUpdate` of the task that creates the container without running its program.
-pub const CREATE_ONLY: &str = "skep.create-only";
+pub(super) const CREATE_ONLY: &str = "skep.create-only";
 
 /// On services: the lifecycle hooks, each as a JSON list of exec requests. The CLI runs them.
 pub const POST_START: &str = "skep.post_start";
@@ -77,22 +79,10 @@ pub fn project_and_service(labels: &Labels) -> Option<(&String, &String)> {
     labels.get(PROJECT).zip(labels.get(SERVICE)).filter(|_| labels.contains_key(ONE_OFF))
 }
 
-/// Whether `compose up` or `run` has set the labels.
-#[must_use]
-pub fn is_compose(labels: &Labels) -> bool {
-    project_and_service(labels).is_some()
-}
-
 /// Parses `PORT[-PORT][/PROTOCOL]`.
 #[must_use]
 pub fn parse_ports(text: &str) -> Option<(RangeInclusive<u16>, &str)> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     Some((first.parse().ok()?..=last.parse().ok()?, protocol))
-}
-
-/// Whether the labels are those of a one-off task or its service.
-#[must_use]
-pub fn is_one_off(labels: &Labels) -> bool {
-    labels.get(ONE_OFF).is_some_and(|value| value == "True")
 }

@@ -7,9 +7,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::compose_labels::{
-    AWAIT_CLIENT, COMPOSE_VERSION, CONFIG_FILES, CONFIG_HASH, CONTAINER_NUMBER, CREATE_ONLY,
-    DEPENDS_ON, VERSION, WORKING_DIR, is_compose, is_one_off,
+    COMPOSE_VERSION, CONFIG_FILES, CONFIG_HASH, CONTAINER_NUMBER, DEPENDS_ON, VERSION, WORKING_DIR,
 };
+use super::kind::{ServiceKind, StartMode};
 use super::service::{Labels, Mode, Service, ServiceSpec};
 use super::task::{Task, TaskState};
 use crate::base::id::TaskId;
@@ -40,8 +40,12 @@ impl ServiceSpec {
     /// Whether its containers outlive their tasks. Each scheduled run starts from the image.
     #[must_use]
     pub fn keeps_containers(&self) -> bool {
-        let labels = &self.task.container.labels;
-        is_compose(labels) && !is_one_off(labels) && self.schedule.is_none()
+        let container = &self.task.container;
+        ServiceKind::of(&container.labels).is_compose()
+            && self.schedule.is_none()
+            && !self.removes_itself()
+            // The `compose run` of a released CLI runs only once.
+            && !container.options.await_attach
     }
 
     /// Whether it has exactly one slot.
@@ -83,7 +87,7 @@ impl Task {
     /// Whether the user has removed this Compose container. Its node may still have the files.
     #[must_use]
     pub fn is_removed_container(&self) -> bool {
-        self.is_from_compose() && self.desired == TaskState::Remove
+        self.kind().is_compose() && self.desired == TaskState::Remove
     }
 
     /// Whether a client is about to attach, and must get all output. Nobody attaches to a restart.
@@ -92,15 +96,14 @@ impl Task {
         let is_restart = self.not_before.is_some()
             || self.adopted_from.is_some()
             || self.status.state >= TaskState::Starting;
-        let start = self.service_labels.get(AWAIT_CLIENT).and_then(|it| it.parse().ok());
-        !is_restart && start == Some(self.spec.force_update)
+        !is_restart
+            && StartMode::AwaitClient.last(&self.service_labels) == Some(self.spec.force_update)
     }
 
     /// Whether it creates its container for a copy, and exits without running the program.
     #[must_use]
     pub fn only_creates(&self) -> bool {
-        let start = self.service_labels.get(CREATE_ONLY).and_then(|it| it.parse().ok());
-        start == Some(self.spec.force_update)
+        StartMode::CreateOnly.last(&self.service_labels) == Some(self.spec.force_update)
     }
 
     /// Adds the labels that Docker Compose reads. In the spec, they would replace running tasks.
@@ -108,7 +111,7 @@ impl Task {
         let of_service = |key| self.service_labels.get(key).cloned();
         let directory = |files: String| Some(files.split(',').next()?.rsplit_once('/')?.0.into());
         let derived = [
-            (CONTAINER_NUMBER, (!is_one_off(labels)).then(|| self.slot.max(1).to_string())),
+            (CONTAINER_NUMBER, (!self.kind().is_one_off()).then(|| self.slot.max(1).to_string())),
             (CONFIG_HASH, Some(self.container_id().to_string())),
             (CONFIG_FILES, of_service(CONFIG_FILES)),
             (WORKING_DIR, of_service(CONFIG_FILES).and_then(directory)),

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::schema::{Advisory, BASE_LEVEL};
+use super::engine::state::Reachability;
 use super::network::Subnet;
 use super::object::Meta;
 use super::resource::Generic;
@@ -128,35 +129,27 @@ impl Availability {
     }
 }
 
-/// A node's liveness. Kept in the leader's memory and never written to the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NodeState {
-    /// No contact since this manager became leader.
-    Unknown,
-    /// In contact with the leader.
-    Ready,
-    /// Considered down.
-    Down,
+crate::named_enum! {
+    /// A node's liveness. Kept in the leader's memory and never written to the log.
+    NodeState {
+        /// No contact since this manager became leader.
+        #[default]
+        Unknown = "unknown",
+        /// In contact with the leader.
+        Ready = "ready",
+        /// Considered down.
+        Down = "down",
+    }
 }
 
 impl NodeState {
-    /// The name in the Engine API.
+    /// The reachability of a manager in this state.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub const fn reachability(self) -> Reachability {
         match self {
-            Self::Unknown => "unknown",
-            Self::Ready => "ready",
-            Self::Down => "down",
-        }
-    }
-
-    /// The Engine API's reachability of a manager in this state.
-    #[must_use]
-    pub const fn reachability(self) -> &'static str {
-        match self {
-            Self::Unknown => "unknown",
-            Self::Ready => "reachable",
-            Self::Down => "unreachable",
+            Self::Unknown => Reachability::Unknown,
+            Self::Ready => Reachability::Reachable,
+            Self::Down => Reachability::Unreachable,
         }
     }
 }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::encoding::schema::Since;
 use super::encoding::wire::{self, Kind, WireError};
+use super::engine::state::StandbyState;
 use super::local_data::overlaps;
 use super::restore_point::Reason;
 use super::service::Labels;
@@ -421,17 +422,19 @@ impl Standby {
         }
     }
 
-    /// The name of its state in the API.
+    /// Its state in the API.
     #[must_use]
-    pub const fn state(&self) -> &'static str {
+    pub const fn state(&self) -> StandbyState {
         match (self.phase, self.copied.freshness) {
-            (Phase::Copying, Freshness::Incomplete) => "incomplete",
-            (Phase::Copying, Freshness::Current) => "current",
-            (Phase::Copying, Freshness::Behind) => "behind",
-            (Phase::Stopping(Goal::Restore(_)) | Phase::Restoring, _) => "restoring",
-            (Phase::Verifying | Phase::Stopping(_) | Phase::Publishing, _) => "promoting",
-            (Phase::Reversing, _) => "reversing",
-            (Phase::Removing, _) => "removing",
+            (Phase::Copying, Freshness::Incomplete) => StandbyState::Incomplete,
+            (Phase::Copying, Freshness::Current) => StandbyState::Current,
+            (Phase::Copying, Freshness::Behind) => StandbyState::Behind,
+            (Phase::Stopping(Goal::Restore(_)) | Phase::Restoring, _) => StandbyState::Restoring,
+            (Phase::Verifying | Phase::Stopping(_) | Phase::Publishing, _) => {
+                StandbyState::Promoting
+            }
+            (Phase::Reversing, _) => StandbyState::Reversing,
+            (Phase::Removing, _) => StandbyState::Removing,
         }
     }
 

@@ -183,7 +183,8 @@ impl engine::task::TaskStatus {
     /// Whether the task waits for its node to pull the image.
     #[must_use]
     pub fn is_pulling(&self) -> bool {
-        self.state == "preparing" && Wait::decode(&self.message, &self.err) == Some(Wait::Image)
+        self.state == TaskState::Preparing
+            && Wait::decode(&self.message, &self.err) == Some(Wait::Image)
     }
 
     /// As [`TaskStatus::awaits_data`].

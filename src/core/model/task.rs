@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::compose_labels::{self, CONTAINER_NAME, is_one_off, project_and_service};
+use super::compose_labels::{CONTAINER_NAME, project_and_service};
 use super::container::ContainerStanding;
 use super::encoding::schema::{Advisory, Since};
 use super::name::Name;
@@ -107,17 +107,11 @@ impl Task {
         };
         match labels.get(CONTAINER_NAME) {
             Some(name) => name.clone(),
-            None if is_one_off(labels) => {
+            None if self.kind().is_one_off() => {
                 format!("{project}-{service}-run-{:.12}", self.id.to_string())
             }
             None => format!("{project}-{service}-{}", self.slot_or_node()),
         }
-    }
-
-    /// Whether `compose up` or `compose run` has created its service.
-    #[must_use]
-    pub fn is_from_compose(&self) -> bool {
-        compose_labels::is_compose(&self.spec.container.labels)
     }
 
     /// Whether its container runs, healthy or not.
@@ -146,7 +140,7 @@ impl Task {
             ("task.name", self.container_name()),
         ];
         let mut labels = self.spec.container.labels.clone();
-        if self.is_from_compose() {
+        if self.kind().is_compose() {
             self.add_compose_labels(&mut labels);
         }
         if let Some(name) = self.service_labels.get(CONTAINER_NAME) {
@@ -263,61 +257,42 @@ pub struct Address {
     pub address: Ipv4Addr,
 }
 
-/// The observed or desired state of a task (swarmkit `api/types.proto` TaskState), in lifecycle
-/// order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum TaskState {
-    /// Created by the orchestrator.
-    New,
-    /// Addresses and ports are allocated.
-    Pending,
-    /// A node is chosen.
-    Assigned,
-    /// The node has received it.
-    Accepted,
-    /// The node is pulling the image and creating the container.
-    Preparing,
-    /// Created, not started.
-    Ready,
-    /// Started, not yet healthy.
-    Starting,
-    Running,
-    /// Exited on its own with code 0.
-    Complete,
-    /// Stopped on request.
-    Shutdown,
-    /// Failed at or after its start.
-    Failed,
-    /// Could not be started.
-    Rejected,
-    /// Desired state only: delete the task once it has terminated.
-    Remove,
-    /// Its node has been gone for too long.
-    Orphaned,
+crate::named_enum! {
+    /// The observed or desired state of a task (swarmkit `api/types.proto` TaskState), in lifecycle
+    /// order.
+    TaskState {
+        /// Created by the orchestrator.
+        #[default]
+        New = "new",
+        /// Addresses and ports are allocated.
+        Pending = "pending",
+        /// A node is chosen.
+        Assigned = "assigned",
+        /// The node has received it.
+        Accepted = "accepted",
+        /// The node is pulling the image and creating the container.
+        Preparing = "preparing",
+        /// Created, not started.
+        Ready = "ready",
+        /// Started, not yet healthy.
+        Starting = "starting",
+        Running = "running",
+        /// Exited on its own with code 0.
+        Complete = "complete",
+        /// Stopped on request.
+        Shutdown = "shutdown",
+        /// Failed at or after its start.
+        Failed = "failed",
+        /// Could not be started.
+        Rejected = "rejected",
+        /// Desired state only: delete the task once it has terminated.
+        Remove = "remove",
+        /// Its node has been gone for too long.
+        Orphaned = "orphaned",
+    }
 }
 
 impl TaskState {
-    /// The name in the Engine API.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::New => "new",
-            Self::Pending => "pending",
-            Self::Assigned => "assigned",
-            Self::Accepted => "accepted",
-            Self::Preparing => "preparing",
-            Self::Ready => "ready",
-            Self::Starting => "starting",
-            Self::Running => "running",
-            Self::Complete => "complete",
-            Self::Shutdown => "shutdown",
-            Self::Failed => "failed",
-            Self::Rejected => "rejected",
-            Self::Remove => "remove",
-            Self::Orphaned => "orphaned",
-        }
-    }
-
     /// The task will not run any more.
     #[must_use]
     pub fn is_terminal(self) -> bool {

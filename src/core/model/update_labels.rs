@@ -2,25 +2,117 @@
 //!
 //! A write that changes only these labels runs no job again, and keeps the rollback target.
 
+use super::engine::task::Platform;
+use super::service::Labels;
+
 /// The feature level from which the leader knows these labels.
 pub const LEVEL: u32 = 11;
 
-pub const PREFIX: &str = "skep.update.";
+pub(crate) const PREFIX: &str = "skep.update.";
 
-/// The file has `pull_policy: never`, so the service is not updated.
-pub const DISABLED: &str = "skep.update.disabled";
+const DISABLED: &str = "skep.update.disabled";
+const FAILED_IMAGE: &str = "skep.update.failed-image";
+pub(crate) const PREVIOUS_IMAGE: &str = "skep.update.previous-image";
 
-/// The last image with which the service has failed.
-pub const FAILED_IMAGE: &str = "skep.update.failed-image";
+/// A JSON list.
+const PREVIOUS_PLATFORMS: &str = "skep.update.previous-platforms";
 
-/// Until an update is finished: the image from before it. Nodes keep that image.
-pub const PREVIOUS_IMAGE: &str = "skep.update.previous-image";
+/// `STANDBY_ID=TIME,` for each restore point.
+const RESTORE_POINTS: &str = "skep.update.restore-points";
 
-/// The platforms of [`PREVIOUS_IMAGE`], as JSON.
-pub const PREVIOUS_PLATFORMS: &str = "skep.update.previous-platforms";
-
-/// Until an update is finished: `STANDBY_ID=TIME` for each restore point, separated by commas.
-pub const RESTORE_POINTS: &str = "skep.update.restore-points";
-
-/// A new value requests a restore point from the standbys of the service's data.
 pub const POINT_REQUEST: &str = "skep.update.point-request";
+
+/// The time of a restore point, by the ID of its standby.
+pub type RestorePoints = Labels;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct UpdateLabels {
+    /// The file has `pull_policy: never`, so the service is not updated.
+    pub is_disabled: bool,
+    /// The last image with which the service has failed.
+    pub failed_image: Option<String>,
+    /// Until an update is finished: the image from before it. Nodes keep that image.
+    pub previous_image: Option<String>,
+    pub previous_platforms: Vec<Platform>,
+    /// Until an update is finished: the state of the data before it.
+    pub restore_points: RestorePoints,
+    /// A new value requests a restore point from the standbys of the service's data.
+    pub point_request: Option<String>,
+}
+
+impl UpdateLabels {
+    #[must_use]
+    pub fn read(labels: &Labels) -> Self {
+        let text = |key| labels.get(key).map_or("", String::as_str);
+        let points = text(RESTORE_POINTS).split(',').filter_map(|it| it.split_once('='));
+        Self {
+            is_disabled: labels.contains_key(DISABLED),
+            failed_image: labels.get(FAILED_IMAGE).cloned(),
+            previous_image: labels.get(PREVIOUS_IMAGE).cloned(),
+            previous_platforms: serde_json::from_str(text(PREVIOUS_PLATFORMS)).unwrap_or_default(),
+            restore_points: points.map(|(id, time)| (id.to_owned(), time.to_owned())).collect(),
+            point_request: labels.get(POINT_REQUEST).cloned(),
+        }
+    }
+
+    pub fn edit(labels: &mut Labels, change: impl FnOnce(&mut Self)) {
+        let mut state = Self::read(labels);
+        change(&mut state);
+        let platforms = serde_json::to_string(&state.previous_platforms).ok();
+        let points = state.restore_points.iter().map(|(id, time)| format!("{id}={time},"));
+        for (key, value) in [
+            (DISABLED, state.is_disabled.then(|| "true".to_owned())),
+            (FAILED_IMAGE, state.failed_image),
+            (PREVIOUS_PLATFORMS, platforms.filter(|_| state.previous_image.is_some())),
+            (PREVIOUS_IMAGE, state.previous_image),
+            (RESTORE_POINTS, Some(points.collect()).filter(|it: &String| !it.is_empty())),
+            (POINT_REQUEST, state.point_request),
+        ] {
+            labels.remove(key);
+            labels.extend(value.map(|it| (key.to_owned(), it)));
+        }
+    }
+
+    /// Whether an update has changed the image, and has neither succeeded nor been rolled back.
+    #[must_use]
+    pub const fn is_unfinished(&self) -> bool {
+        self.previous_image.is_some()
+    }
+
+    pub fn finish(&mut self) {
+        (self.previous_image, self.restore_points) = Default::default();
+    }
+}
+
+impl super::engine::service::ServiceSpec {
+    #[must_use]
+    pub fn update_labels(&self) -> UpdateLabels {
+        UpdateLabels::read(&self.labels)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_released_labels_decode_and_encode_unchanged() {
+        let released = [
+            ("disabled", "true"),
+            ("failed-image", "app:1@sha256:2"),
+            ("previous-image", "app:1@sha256:1"),
+            ("previous-platforms", r#"[{"Architecture":"arm64","OS":"linux"}]"#),
+            ("restore-points", "3=2026-01-02T03:04:05Z,7=2026-01-02T03:04:06Z,"),
+            ("point-request", "17"),
+        ];
+        let labels =
+            Labels::from(released.map(|(key, it)| (format!("{PREFIX}{key}"), it.to_owned())));
+        let (state, mut written) = (UpdateLabels::read(&labels), Labels::new());
+        assert_eq!(state.restore_points["7"], "2026-01-02T03:04:06Z");
+        assert_eq!(state.previous_platforms[0].architecture, "arm64");
+        UpdateLabels::edit(&mut written, |it| *it = state);
+        assert_eq!(written, labels);
+        UpdateLabels::edit(&mut written, UpdateLabels::finish);
+        assert_eq!(Vec::from_iter(written.keys()), [DISABLED, FAILED_IMAGE, POINT_REQUEST]);
+    }
+}

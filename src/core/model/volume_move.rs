@@ -55,21 +55,23 @@ pub struct VolumeMove {
     pub error: String,
 }
 
-/// The phases of a move, in order. An abort skips to `Aborting`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Phase {
-    /// Tasks run on the source during the first copy.
-    Copying,
-    /// Tasks stop. The final copy follows.
-    Stopping,
-    /// The claims name the target, whose verified copy is not a volume yet. Tasks still wait.
-    Committed,
-    /// Tasks run on the target. The source's copy has yet to be removed.
-    Published,
-    Completed,
-    /// Tasks run on the source. The target's staging copy has yet to be removed.
-    Aborting,
-    Failed,
+crate::named_enum! {
+    /// The phases of a move, in order. An abort skips to `Aborting`.
+    Phase {
+        /// Tasks run on the source during the first copy.
+        #[default]
+        Copying = "copying",
+        /// Tasks stop. The final copy follows.
+        Stopping = "stopping",
+        /// The claims name the target, whose verified copy is not a volume yet. Tasks still wait.
+        Committed = "committed",
+        /// Tasks run on the target. The source's copy has yet to be removed.
+        Published = "published",
+        Completed = "completed",
+        /// Tasks run on the source. The target's staging copy has yet to be removed.
+        Aborting = "aborting",
+        Failed = "failed",
+    }
 }
 
 /// A request to start a move or to change its phase.
@@ -102,20 +104,6 @@ impl Phase {
     #[must_use]
     pub const fn blocks_tasks(self) -> bool {
         matches!(self, Self::Stopping | Self::Committed)
-    }
-
-    /// The name in the API.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Copying => "copying",
-            Self::Stopping => "stopping",
-            Self::Committed => "committed",
-            Self::Published => "published",
-            Self::Completed => "completed",
-            Self::Aborting => "aborting",
-            Self::Failed => "failed",
-        }
     }
 }
 

@@ -148,7 +148,7 @@ impl LocalContainer<'_> {
     /// `None` for the exited container of a swarm service, and for one whose creation has failed.
     pub(crate) fn files(self, task: &Task) -> Result<Option<ContainerFiles>, HostError> {
         let running = self.runtime.container_fs(self.task)?;
-        if running.is_some() || !task.is_from_compose() {
+        if running.is_some() || !task.kind().is_compose() {
             return Ok(running.map(ContainerFiles));
         }
         let (details, images) = (ContainerDetails::read(self.host, task), &self.host.images);

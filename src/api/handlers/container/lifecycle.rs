@@ -17,6 +17,7 @@ use crate::daemon::engine::containers::parse_signal;
 use crate::model::compose_labels;
 use crate::model::engine::container::ContainerWait;
 use crate::model::event::{Event, Scope};
+use crate::model::kind::ServiceKind;
 use crate::model::service::RestartCondition;
 use crate::model::task::{Task, TaskState};
 
@@ -60,7 +61,7 @@ pub(in crate::api::handlers) fn stop(
         return Ok(reply);
     }
     let task = find(api.engine.as_ref(), name_or_id)?.task;
-    let would_restart = task.is_from_compose()
+    let would_restart = task.kind().is_compose()
         && task.desired == TaskState::Running
         && task.spec.restart.condition != RestartCondition::None;
     // Below the feature level, `compose stop -t` ends each of several replicas like this.
@@ -246,12 +247,10 @@ fn signal(request: &ApiRequest<'_>) -> Result<Option<i32>, ApiError> {
 
 fn needs_update(task: &Task, action: &str, reason: &str) -> ApiError {
     let labels = &task.spec.container.labels;
-    if task.service_labels.contains_key(compose_labels::STANDALONE)
-        && compose_labels::is_one_off(labels)
-    {
+    if task.kind() == ServiceKind::StandaloneOnce {
         return ApiError::new(409, "a container with --rm starts only once: repeat `skep run`");
     }
-    let action = if compose_labels::is_one_off(labels) { "run" } else { action };
+    let action = if task.kind().is_one_off() { "run" } else { action };
     let command = match compose_labels::project_and_service(labels) {
         Some((project, service)) => format!("skep compose -p {project} {action} {service}"),
         None => format!("service update --force {}", task.service_name),

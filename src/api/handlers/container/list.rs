@@ -20,15 +20,13 @@ use crate::logic::manager::io::View;
 use crate::logic::worker::Containers;
 use crate::model::compose_labels::{CONFIG_HASH, CONTAINER_NAME, ONE_OFF, PROJECT, parse_ports};
 use crate::model::engine::container::{ContainerSummary, SummaryPort};
+use crate::model::engine::state::RunState;
 use crate::model::task::Task;
 
 const FILTERS: [&str; 14] = [
     "ancestor", "before", "exited", "expose", "health", "id", "is-task", "label", "name",
     "network", "publish", "since", "status", "volume",
 ];
-
-const STATUSES: [&str; 7] =
-    ["created", "restarting", "running", "removing", "paused", "exited", "dead"];
 
 const HEALTH_STATUSES: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 
@@ -181,7 +179,7 @@ pub(in crate::api::handlers) fn now() -> Wall {
 /// Rejects filter values that could never match.
 fn check(filters: &Filters) -> Result<(), ApiError> {
     let is_valid = |name: &str, value: &str| match name {
-        "status" => STATUSES.contains(&value),
+        "status" => RunState::from_name(value).is_some(),
         "health" => HEALTH_STATUSES.contains(&value),
         "exited" => value.parse::<i32>().is_ok(),
         "expose" | "publish" => parse_ports(value).is_some(),
@@ -218,7 +216,7 @@ fn matches_summary(filters: &Filters, ancestors: &[String], it: &ContainerSummar
     let mut names = names.flat_map(|name| [name, name.trim_start_matches('/')]);
     let networks = &it.network_settings.networks;
     names.any(|name| filters.pattern("name", name))
-        && filters.exact("status", &it.state)
+        && filters.exact("status", it.state.as_str())
         && filters.labels("label", &it.labels)
         && filters.any("ancestor", |name| name == it.image || ancestors.contains(&it.image_id))
         && filters.any("network", |value| {

@@ -16,9 +16,9 @@ use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, View};
 use crate::logic::restore::hold_reason;
-use crate::model::compose_labels::CREATE_ONLY;
 use crate::model::container::{LEVEL, ReplicaCommand};
 use crate::model::error_code::ErrorCode;
+use crate::model::kind::StartMode;
 use crate::model::name::Name;
 use crate::model::node::NodeState;
 use crate::model::service::{Mode, Service};
@@ -134,7 +134,7 @@ pub(super) fn create(api: &Api, before: &View, service: &Service) -> Result<(), 
     let used = before.tasks.iter().filter(|it| it.service == id).map(|it| it.spec.force_update);
     (spec.stopped, spec.task.force_update) =
         (false, used.fold(spec.task.force_update, u64::max).wrapping_add(1));
-    spec.labels.insert(CREATE_ONLY.to_owned(), spec.task.force_update.to_string());
+    StartMode::CreateOnly.set(&mut spec.labels, Some(spec.task.force_update));
     let spec = spec.validate().map_err(|error| ApiError::invalid(error.to_string()))?;
     api.engine.command(Command::UpdateService { id, version, spec: Some(Box::new(spec)) })?;
     let started = Instant::now();

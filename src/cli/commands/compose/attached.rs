@@ -15,17 +15,17 @@ use crate::cli::deploy::apply::stop;
 use crate::cli::deploy::options::DeployOptions;
 use crate::cli::deploy::select::{full_names, position};
 use crate::cli::deploy::spec::{dependencies, key_of};
-use crate::cli::deploy::wait::progress::describe;
-use crate::cli::deploy::wait::replicas::{self, exit_code, is_running};
-use crate::cli::deploy::wait::snapshot::has_ended;
+use crate::cli::deploy::wait::replicas;
 use crate::cli::deploy::{cluster, deploy_observed};
 use crate::cli::error::{CliError, exit_with, plain, report};
 use crate::cli::output::age::parse_micros;
+use crate::cli::tasks::{ObservedTask, describe};
 use crate::compose::node::Value;
 use crate::compose::project::Project;
 use crate::compose::stack::Stack;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::model::engine::state::RunState;
+use crate::model::verdict::Verdict;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -177,7 +177,7 @@ impl<'a> Attached<'a> {
         let (state, retried) =
             (State::fetch(client, &self.project)?, std::mem::take(&mut self.retried));
         for spec in stack.services.iter_mut().map(|it| &mut it.spec) {
-            let mut running = state.tasks.iter().filter(|it| is_running(it));
+            let mut running = state.tasks.iter().filter(|it| it.verdict.has_process());
             let current = running.find_map(|task| {
                 state.service_of(task).filter(|service| service.spec.name == spec.name)
             });
@@ -211,7 +211,7 @@ impl<'a> Attached<'a> {
             self.handle_interrupts(&ctx.client)?;
             self.earlier = Some(state.tasks.iter().map(|it| it.id.clone()).collect());
             self.ended
-                .extend(state.tasks.iter().filter(|it| has_ended(it)).map(|it| it.id.clone()));
+                .extend(state.tasks.iter().filter(|it| it.has_ended()).map(|it| it.id.clone()));
         }
         self.ended.retain(|id| state.tasks.iter().any(|task| task.id == *id));
         let mut tasks: Vec<_> =
@@ -224,21 +224,21 @@ impl<'a> Attached<'a> {
                 continue;
             };
             let (error, has_run) =
-                (&task.status.err, is_running(task) || exit_code(task).is_some());
+                (&task.status.err, task.verdict.has_process() || task.exit_code().is_some());
             if !has_run && !error.is_empty() && self.errors.get(&task.id) != Some(error) {
                 self.errors.insert(task.id.clone(), error.clone());
                 ctx.print_error(&describe(task, service))?;
             }
-            if has_ended(task) {
+            if task.has_ended() {
                 self.handle_exit(ctx, task, service)?;
             }
         }
         let is_active = |service: &Service| {
             let is_retry =
-                |state| state == "restarting" && self.failing.contains(&service.spec.name);
+                |state| state == RunState::Restarting && self.failing.contains(&service.spec.name);
             replicas::of(service, &state.tasks)
                 .iter()
-                .any(|it| it.state != "exited" && !is_retry(it.state))
+                .any(|it| it.state != RunState::Exited && !is_retry(it.state))
         };
         let is_recent = self.first_failure.is_some_and(|it| it.elapsed() < RETRY_PERIOD);
         let failing =
@@ -256,16 +256,15 @@ impl<'a> Attached<'a> {
     fn handle_exit(
         &mut self,
         ctx: &mut Context,
-        task: &Task,
+        task: &ObservedTask,
         service: &Service,
     ) -> Result<(), CliError> {
         self.ended.insert(task.id.clone());
         self.errors.remove(&task.id);
-        let (name, key, state) = (&service.spec.name, key_of(&service.spec), &*task.status.state);
-        let (status, args) = (exit_code(task).unwrap_or(1), self.args);
-        self.has_rejected_task |=
-            matches!(state, "rejected" | "failed") && exit_code(task).is_none();
-        if !matches!(state, "rejected" | "failed") {
+        let (name, key) = (&service.spec.name, key_of(&service.spec));
+        let (status, args) = (task.exit_code().unwrap_or(1), self.args);
+        self.has_rejected_task |= task.verdict == Verdict::Failed && task.exit_code().is_none();
+        if task.verdict != Verdict::Failed {
             self.failing.remove(name);
         } else if self.retried.contains(name) && self.failing.insert(name.clone()) {
             self.first_failure.get_or_insert_with(Instant::now);
@@ -276,7 +275,7 @@ impl<'a> Attached<'a> {
         }
         // The deploy itself shuts down the tasks that it replaces.
         let is_earlier = self.earlier.iter().any(|it| it.contains(&task.id));
-        if state == "shutdown" && self.abort_status.is_none() && is_earlier {
+        if task.verdict == Verdict::Stopped && self.abort_status.is_none() && is_earlier {
             return Ok(());
         }
         if args.exit_code_from.as_deref() == Some(key) {

@@ -14,15 +14,16 @@ use crate::cli::commands::container::cp::{self, split_container};
 use crate::cli::commands::container::{self};
 use crate::cli::context::Context;
 use crate::cli::deploy::apply::stop;
+use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::wait::replicas;
 use crate::cli::error::{CliError, exit_with, plain};
-use crate::model::compose_labels::is_one_off;
+use crate::model::engine::state::RunState;
 
 /// The states of the replicas that have a container.
-const WITH_FILES: [&str; 3] = ["exited", "restarting", "running"];
+const WITH_FILES: [RunState; 3] = [RunState::Exited, RunState::Restarting, RunState::Running];
 
 pub(super) fn exec(args: Exec, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
     let (interactive, tty) = (args.process.interactive != Some(false), uses_tty(&args.process));
@@ -102,7 +103,7 @@ pub(super) fn port(args: &Port, files: LoadOptions, ctx: &mut Context) -> Result
 /// As in Docker, a container stays down after SIGKILL.
 pub(super) fn kill(args: &Kill, mut project: Deployed, ctx: &mut Context) -> Result<(), CliError> {
     project.file.take_if(|_| args.remove_orphans);
-    let names = project.container_names(&ctx.client, &["running", "paused"])?;
+    let names = project.container_names(&ctx.client, &[RunState::Running, RunState::Paused])?;
     let signal = args.signal.as_deref().unwrap_or("KILL").to_uppercase();
     if !matches!(signal.trim_start_matches("SIG"), "KILL" | "9") {
         return container::post_each(&names, &format!("kill?signal={}", encode(&signal)), ctx);
@@ -112,7 +113,8 @@ pub(super) fn kill(args: &Kill, mut project: Deployed, ctx: &mut Context) -> Res
 }
 
 pub(super) fn pause(project: &Deployed, paused: bool, ctx: &mut Context) -> Result<(), CliError> {
-    let (state, action) = if paused { ("running", "pause") } else { ("paused", "unpause") };
+    let (state, action) =
+        if paused { (RunState::Running, "pause") } else { (RunState::Paused, "unpause") };
     container::post_each(&project.container_names(&ctx.client, &[state])?, action, ctx)
 }
 
@@ -142,9 +144,9 @@ fn running(
 ) -> Result<Vec<String>, CliError> {
     let project = Deployed::find(client, files, &[key.to_owned()])?;
     let index = index.filter(|index| *index > 0);
-    let mut ids = containers(client, &project, index, &["running"])?;
+    let mut ids = containers(client, &project, index, &[RunState::Running])?;
     if ids.is_empty() && index.is_none() {
-        ids = one_offs(client, &project, &["running"])?;
+        ids = one_offs(client, &project, &[RunState::Running])?;
     }
     if ids.is_empty() {
         let replica = index.map(|index| format!("replica {index} of ")).unwrap_or_default();
@@ -160,16 +162,17 @@ fn containers(
     client: &Client,
     project: &Deployed,
     index: Option<u64>,
-    states: &[&str],
+    states: &[RunState],
 ) -> Result<Vec<String>, CliError> {
-    let (tasks, _) = replicas::fetch_tasks(client, &project.name)?;
+    let tasks = cluster::tasks(client, &project.name)?;
     let (mut running, mut others) = (Vec::new(), Vec::new());
     for service in project.selected() {
         for (replica, position) in replicas::of(service, &tasks).iter().zip(1..) {
             let number =
                 if service.spec.mode.replicated.is_some() { replica.task.slot } else { position };
             if states.contains(&replica.state) && index.is_none_or(|it| it == 0 || it == number) {
-                let ids = if replica.state == "running" { &mut running } else { &mut others };
+                let ids =
+                    if replica.state == RunState::Running { &mut running } else { &mut others };
                 ids.push(replica.task.id.clone());
             }
         }
@@ -177,12 +180,16 @@ fn containers(
     Ok([running, others].concat())
 }
 
-fn one_offs(client: &Client, project: &Deployed, states: &[&str]) -> Result<Vec<String>, CliError> {
-    let (tasks, _) = replicas::fetch_tasks(client, &project.name)?;
+fn one_offs(
+    client: &Client,
+    project: &Deployed,
+    states: &[RunState],
+) -> Result<Vec<String>, CliError> {
+    let tasks = cluster::tasks(client, &project.name)?;
     let jobs = project
         .services
         .iter()
-        .filter(|it| is_one_off(&it.spec.labels) && project.selects(key_of(&it.spec)));
+        .filter(|it| it.spec.kind().is_one_off() && project.selects(key_of(&it.spec)));
     let replicas = jobs.flat_map(|it| replicas::of(it, &tasks));
     Ok(replicas.filter(|it| states.contains(&it.state)).map(|it| it.task.id.clone()).collect())
 }

@@ -12,37 +12,41 @@ use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::replicas::{self, container_id, exit_code};
-use crate::cli::deploy::wait::snapshot::has_ended;
+use crate::cli::deploy::wait::replicas;
 use crate::cli::error::{CliError, report};
 use crate::cli::output::log_stream::copy_frames;
+use crate::cli::tasks::ObservedTask;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::model::node::NodeState;
 
 /// The services to follow, and all tasks of their project, oldest first.
 pub(super) struct State {
     pub services: Vec<Service>,
-    pub tasks: Vec<Task>,
+    pub tasks: Vec<ObservedTask>,
     nodes: Vec<Node>,
 }
 
 impl State {
     pub(super) fn fetch(client: &Client, project: &str) -> Result<Self, CliError> {
-        let (tasks, nodes) = replicas::fetch_tasks(client, project)?;
+        let (tasks, nodes): (_, Vec<Node>) =
+            (cluster::list(client, "/tasks", project)?, client.get("/nodes")?);
+        let tasks = crate::cli::tasks::observe(tasks, &nodes);
         Ok(Self { services: cluster::list(client, "/services", project)?, tasks, nodes })
     }
 
-    pub(super) fn service_of(&self, task: &Task) -> Option<&Service> {
+    pub(super) fn service_of(&self, task: &ObservedTask) -> Option<&Service> {
         self.services.iter().find(|it| it.id == task.service_id)
     }
 
     /// Such as `web-1`. `None` if the task is not followed, or if its node is down.
-    fn label(&self, task: &Task) -> Option<String> {
+    fn label(&self, task: &ObservedTask) -> Option<String> {
         let spec = &self.service_of(task)?.spec;
-        let node =
-            self.nodes.iter().find(|it| it.id == task.node_id && it.status.state != "down")?;
-        let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
+        let node = self
+            .nodes
+            .iter()
+            .find(|it| it.id == task.node_id && it.status.state != NodeState::Down)?;
+        let is_global = spec.mode.is_global();
         let replica =
             if is_global { &node.description.hostname } else { &task.slot.max(1).to_string() };
         Some(escape::single_line(&format!("{}-{replica}", key_of(spec))).into_owned())
@@ -117,7 +121,7 @@ impl Follower {
         let mut is_incomplete = false;
         for task in state.tasks.iter().filter(|it| has_log(it)) {
             let Some(label) = state.label(task) else { continue };
-            let log = logs.entry(container_id(task).clone()).or_default();
+            let log = logs.entry(task.container_id().clone()).or_default();
             if log.reader.is_none() && self.opened.insert(task.id.clone()) {
                 let since = encode(&String::from_utf8_lossy(&log.cursor.0));
                 let request =
@@ -126,8 +130,8 @@ impl Follower {
             }
             let is_read =
                 self.opened.contains(&task.id) && log.reader.iter().all(|it| it.0 != task.id);
-            is_incomplete |= has_ended(task) && !is_read;
-            if let Some(status) = exit_code(task).filter(|_| has_ended(task) && is_read)
+            is_incomplete |= task.has_ended() && !is_read;
+            if let Some(status) = task.exit_code().filter(|_| task.has_ended() && is_read)
                 && self.announced.insert(task.id.clone())
             {
                 let mut out = Context::with_client(client.clone());
@@ -139,7 +143,7 @@ impl Follower {
         self.opened.retain(exists);
         self.announced.retain(exists);
         logs.retain(|id, log| {
-            log.reader.is_some() || state.tasks.iter().any(|task| container_id(task) == id)
+            log.reader.is_some() || state.tasks.iter().any(|task| task.container_id() == id)
         });
         is_incomplete |= logs.values().flat_map(|it| &it.reader).any(|it| !exists(&it.0));
         self.logs = Some(logs);
@@ -148,7 +152,7 @@ impl Follower {
 
     /// Finds the end of each existing log, and opens it with the backlog.
     fn begin(&mut self, client: &Client, state: &State) -> Result<BTreeMap<String, Log>, CliError> {
-        self.opened.extend(state.tasks.iter().filter(|it| has_ended(it)).map(|it| it.id.clone()));
+        self.opened.extend(state.tasks.iter().filter(|it| it.has_ended()).map(|it| it.id.clone()));
         self.announced.clone_from(&self.opened);
         let mut logs = BTreeMap::new();
         let silent = &mut Context::with_client(client.clone()).redirected(Destination::Nowhere);
@@ -158,7 +162,7 @@ impl Follower {
             let (mut log, style) = (Log::default(), Style { merges_streams: true, ..self.style });
             report(Request::new(task, "tail=1", "", style).read(silent, &mut log.cursor));
             log.cursor.1 = usize::MAX;
-            let running = (!has_ended(task)).then_some("tail=0");
+            let running = (!task.has_ended()).then_some("tail=0");
             if let Some(query) = self.backlog.as_deref().or(running) {
                 self.opened.insert(task.id.clone());
                 log.open(
@@ -166,14 +170,14 @@ impl Follower {
                     Request::new(task, &format!("follow=1&{query}"), &label, self.style),
                 )?;
             }
-            logs.insert(container_id(task).clone(), log);
+            logs.insert(task.container_id().clone(), log);
         }
         Ok(logs)
     }
 }
 
-fn has_log(task: &Task) -> bool {
-    replicas::is_running(task) || task.status.container_status.is_some()
+fn has_log(task: &ObservedTask) -> bool {
+    task.verdict.has_process() || task.status.container_status.is_some()
 }
 
 impl Log {
@@ -209,7 +213,7 @@ struct Request {
 }
 
 impl Request {
-    fn new(task: &Task, query: &str, label: &str, style: Style) -> Self {
+    fn new(task: &ObservedTask, query: &str, label: &str, style: Style) -> Self {
         let tty = task.spec.container_spec.as_ref().is_some_and(|it| it.tty);
         let prefix = style.width.map(|width| format!("{label:width$}  | ")).unwrap_or_default();
         Self { task: task.id.clone(), query: query.to_owned(), tty, prefix, style, skipped: 0 }

@@ -16,11 +16,13 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, row};
 use crate::cli::text::short_id;
-use crate::model::compose_labels::{COMPOSE_VERSION, SERVICE, is_one_off};
+use crate::model::compose_labels::{COMPOSE_VERSION, SERVICE};
 use crate::model::engine::event::EventMessage;
 use crate::model::engine::image::ImageInspect;
+use crate::model::engine::state::RunState;
 use crate::model::engine::volume::VolumeList;
 use crate::model::image::reference::Reference;
+use crate::model::kind::ServiceKind;
 use crate::model::local_data::parse_volume_name;
 
 const IMAGES: Listing<'_> = Listing {
@@ -46,7 +48,9 @@ pub(super) fn events(args: &Events, project: &Deployed, ctx: &mut Context) -> Re
         let mut event: EventMessage = crate::cli::json::decode(line)?;
         let attributes = &mut event.actor.attributes;
         let service = attributes.get(SERVICE).cloned().unwrap_or_default();
-        if is_one_off(attributes) || !(project.keys.is_empty() || project.selects(&service)) {
+        if ServiceKind::of(attributes).is_one_off()
+            || !(project.keys.is_empty() || project.selects(&service))
+        {
             return Ok(());
         }
         attributes.retain(|key, _| !key.starts_with("com.docker.") && !key.starts_with("skep."));
@@ -91,7 +95,8 @@ pub(super) fn images(args: &Images, project: &Deployed, ctx: &mut Context) -> Re
 }
 
 pub(super) fn stats(args: &Stats, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
-    let containers = project.container_names(&ctx.client, &["running", "paused"])?;
+    let containers =
+        project.container_names(&ctx.client, &[RunState::Running, RunState::Paused])?;
     if containers.is_empty() {
         return ctx.print_error(&format!("No running container in project: {}", project.name));
     }
@@ -103,7 +108,7 @@ pub(super) fn stats(args: &Stats, project: &Deployed, ctx: &mut Context) -> Resu
 }
 
 pub(super) fn top(project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
-    for container in project.container_names(&ctx.client, &["running", "paused"])? {
+    for container in project.container_names(&ctx.client, &[RunState::Running, RunState::Paused])? {
         ctx.print_line(&container)?;
         container::run(
             ContainerCommand::Top(usage::Top { container, ps_options: Vec::new() }),

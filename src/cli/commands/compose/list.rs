@@ -11,17 +11,25 @@ use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::{Deployed, is_of_service};
 use crate::cli::deploy::spec::{key_of, stack_of};
-use crate::cli::deploy::wait::replicas::{self, Replica, STATES, container_id, exit_code};
+use crate::cli::deploy::wait::replicas::{self, Replica};
 use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
+use crate::cli::tasks::{ObservedTask, observe};
 use crate::cli::text::{capitalize, ellipsis, short_id};
-use crate::model::compose_labels::{CONFIG_FILES, STANDALONE, is_one_off};
+use crate::model::compose_labels::CONFIG_FILES;
 use crate::model::engine::container::ContainerSummary;
+use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
+use crate::model::engine::state::RunState;
 use crate::model::engine::task::Task;
 use crate::model::image::reference::strip_digest;
+use crate::model::task::TaskState;
+
+/// The states that a replica can have.
+const STATES: [RunState; 4] =
+    [RunState::Created, RunState::Exited, RunState::Restarting, RunState::Running];
 
 const CONTAINERS: Listing<'_> = Listing {
     table: "{{.Name}}\t{{.Image}}\t{{.Command}}\t{{.Service}}\t{{.RunningFor}}\t{{.Status}}\t{{.Ports}}\t{{.Node}}",
@@ -56,17 +64,19 @@ const PROJECTS: Listing<'_> = Listing {
 
 pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let filter = args.filter.as_deref().map(|it| it.strip_prefix("status=").unwrap_or(it));
-    let states: Vec<&str> = args.status.iter().map(String::as_str).chain(filter).collect();
-    let is_known =
-        |state: &str| STATES.contains(&state) || matches!(state, "paused" | "removing" | "dead");
-    if let Some(state) = states.iter().find(|state| !is_known(state)) {
-        return Err(plain(format!("unknown status {state:?}: use one of {}", STATES.join(", "))));
-    }
-    let (tasks, all_nodes) = replicas::fetch_tasks(&ctx.client, &project.name)?;
+    let parse = |name: &str| {
+        let known = || STATES.map(RunState::as_str).join(", ");
+        RunState::from_name(name)
+            .ok_or_else(|| plain(format!("unknown status {name:?}: use one of {}", known())))
+    };
+    let states = args.status.iter().map(String::as_str).chain(filter).map(parse);
+    let states = states.collect::<Result<Vec<_>, _>>()?;
+    let all_nodes: Vec<Node> = ctx.client.get("/nodes")?;
+    let tasks = observe(cluster::list(&ctx.client, "/tasks", &project.name)?, &all_nodes);
     let containers = fetch_containers(project, ctx)?;
     let has_orphans = project.keys.is_empty() && args.orphans != Some(false);
     let (mut rows, mut keys) = (Vec::new(), BTreeSet::new());
-    for service in project.services.iter().filter(|it| args.all || !is_one_off(&it.spec.labels)) {
+    for service in project.services.iter().filter(|it| args.all || !it.spec.kind().is_one_off()) {
         let key = key_of(&service.spec);
         let mut replicas = replicas::of(service, &tasks);
         let unstarted = unstarted_task(service, &containers);
@@ -75,24 +85,27 @@ pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Re
             && !(args.quiet && unstarted.id.is_empty())
             && (args.all || !states.is_empty())
         {
-            replicas.push(Replica { task: &unstarted, state: "created" });
+            replicas.push(Replica { task: &unstarted, state: RunState::Created });
         }
         for mut replica in replicas {
-            let container = containers.iter().find(|it| it.id == *container_id(replica.task));
-            if container.is_some_and(|it| it.state == "paused") {
-                replica.state = "paused";
+            let container = containers.iter().find(|it| it.id == *replica.task.container_id());
+            if container.is_some_and(|it| it.state == RunState::Paused) {
+                replica.state = RunState::Paused;
             }
-            if replica.state == "running" && !args.quiet {
+            if replica.state == RunState::Running && !args.quiet {
                 node_warnings::report_shared_network(ctx, service, replica.task)?;
             }
             // The manager has not acted on this exit, for example because its disk is full.
-            let Task { desired_state, status, .. } = replica.task;
-            if replica.state == "exited" && desired_state == "running" && !status.err.is_empty() {
+            let Task { desired_state, status, .. } = &**replica.task;
+            if replica.state == RunState::Exited
+                && *desired_state == TaskState::Running
+                && !status.err.is_empty()
+            {
                 let reason = escape::single_line(&status.err);
                 ctx.print_error(&format!("WARNING: {key}: {reason}"))?;
             }
             let is_shown = if states.is_empty() {
-                args.all || replica.state != "exited"
+                args.all || replica.state != RunState::Exited
             } else {
                 states.contains(&replica.state)
             };
@@ -136,16 +149,15 @@ fn fetch_containers(
 }
 
 /// Stands for the container of a service that has never started.
-fn unstarted_task(service: &Service, containers: &[ContainerSummary]) -> Task {
+fn unstarted_task(service: &Service, containers: &[ContainerSummary]) -> ObservedTask {
     let container = containers.iter().find(|it| is_of_service(it, service));
-    let mut task = Task {
+    let task = Task {
         id: container.map(|it| it.id.clone()).unwrap_or_default(),
         spec: service.spec.task_template.clone(),
         created_at: service.created_at.clone(),
         ..Task::default()
     };
-    "created".clone_into(&mut task.status.state);
-    task
+    ObservedTask::new(task, None)
 }
 
 /// `container` is `None` if the task has none yet, or if its node does not respond.
@@ -159,7 +171,7 @@ fn container_row(
     let (task, spec) = (replica.task, replica.task.spec.container_spec.clone().unwrap_or_default());
     let (project, key) = (stack_of(&service.spec.labels).unwrap_or(""), key_of(&service.spec));
     let name = container.and_then(|it| it.names.first()).map(|it| it.trim_start_matches('/'));
-    let name = name.or_else(|| is_one_off(&spec.labels).then_some(&service.spec.name));
+    let name = name.or_else(|| service.spec.kind().is_one_off().then_some(&service.spec.name));
     let name = name.map_or_else(|| format!("{project}-{key}-{}", task.slot.max(1)), str::to_owned);
     let command = container.map_or("", |it| &it.command);
     let status = status(service, replica, container);
@@ -168,7 +180,7 @@ fn container_row(
         .find(|it| status.ends_with(&format!("{it})")));
     let ingress = service.endpoint.ports.iter().filter(|it| it.publish_mode != "host");
     let ports =
-        ingress.chain(&task.status.port_status.ports).filter(|_| replicas::is_running(task));
+        ingress.chain(&task.status.port_status.ports).filter(|_| task.verdict.has_process());
     let describe = |it: &PortConfig| {
         format!("{}:{}->{}/{}", address(it), it.published_port, it.target_port, it.protocol)
     };
@@ -183,7 +195,7 @@ fn container_row(
     let exposed = container.iter().flat_map(|it| &it.ports).filter(|it| it.public_port == 0);
     let exposed = exposed.map(|it| format!("{}/{}", it.private_port, it.r#type));
     let mut cells = row([
-        ("ID", if no_trunc { container_id(task).clone() } else { short_id(container_id(task)) }),
+        ("ID", if no_trunc { task.container_id().clone() } else { short_id(task.container_id()) }),
         ("Name", name.clone()),
         ("Names", name),
         ("Image", strip_digest(&spec.image).to_owned()),
@@ -193,7 +205,7 @@ fn container_row(
         ),
         ("Project", project.to_owned()),
         ("Service", key.to_owned()),
-        ("State", replica.state.to_owned()),
+        ("State", replica.state.to_string()),
         ("Health", health.unwrap_or_default().to_owned()),
         ("Status", status),
         ("Ports", ports.clone().map(describe).chain(exposed).collect::<Vec<_>>().join(", ")),
@@ -202,7 +214,7 @@ fn container_row(
     let created = age::parse_micros(&task.created_at).unwrap_or(0) / 1_000_000;
     let unknown = ContainerSummary { created, ..<_>::default() };
     cells.extend(details(container.unwrap_or(&unknown), age::now_micros()));
-    cells.insert("ExitCode".to_owned(), exit_code(task).unwrap_or(0).into());
+    cells.insert("ExitCode".to_owned(), task.exit_code().unwrap_or(0).into());
     cells.insert("Publishers".to_owned(), ports.map(publisher).collect());
     with_labels(cells, container.map_or(&spec.labels, |it| &it.labels))
 }
@@ -216,15 +228,18 @@ fn status(
     Replica { task, state }: &Replica<'_>,
     container: Option<&ContainerSummary>,
 ) -> String {
-    let text = match (*state, exit_code(task)) {
-        ("running" | "paused", _) => return container.map_or("Up", |it| &it.status).to_owned(),
+    let text = match (*state, task.exit_code()) {
+        (RunState::Running | RunState::Paused, _) => {
+            return container.map_or("Up", |it| &it.status).to_owned();
+        }
         (_, Some(code)) => format!(
             "{} ({code}) {}",
-            capitalize(state),
+            capitalize(state.as_str()),
             age::ago(&task.status.timestamp, age::now_micros())
         ),
-        _ if task.status.err.is_empty() => capitalize(&task.status.state),
-        _ => format!("{}: {}", capitalize(&task.status.state), task.status.err),
+        _ if task.service_id.is_empty() => capitalize(state.as_str()),
+        _ if task.status.err.is_empty() => capitalize(task.status.state.as_str()),
+        _ => format!("{}: {}", capitalize(task.status.state.as_str()), task.status.err),
     };
     if service.spec.stopped { text + " (stopped)" } else { text }
 }
@@ -234,19 +249,20 @@ pub(super) fn projects(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let text = text.ok_or_else(|| plain("invalid --filter: write name=TEXT"))?;
     let services: Vec<Service> = ctx.client.get("/services")?;
     let mut projects: BTreeMap<&str, Vec<&Service>> = BTreeMap::new();
-    let services = services.iter().filter(|it| !it.spec.labels.contains_key(STANDALONE));
-    for service in services.filter(|it| !is_one_off(&it.spec.labels)) {
+    let services = services.iter().filter(|it| !it.spec.kind().is_standalone());
+    for service in services.filter(|it| !it.spec.kind().is_one_off()) {
         if let Some(name) = stack_of(&service.spec.labels).filter(|name| name.contains(text)) {
             projects.entry(name).or_default().push(service);
         }
     }
     let mut rows = Vec::new();
     for (name, services) in projects {
-        let (tasks, _) = replicas::fetch_tasks(&ctx.client, name)?;
+        let tasks = cluster::tasks(&ctx.client, name)?;
         let replicas: Vec<_> = services.iter().flat_map(|it| replicas::of(it, &tasks)).collect();
-        let count = |state: &str| {
+        let count = |state: RunState| {
             let count = replicas.iter().filter(|it| it.state == state).count();
-            (count > 0 && (args.all || state != "exited")).then(|| format!("{state}({count})"))
+            (count > 0 && (args.all || state != RunState::Exited))
+                .then(|| format!("{state}({count})"))
         };
         let status = STATES.into_iter().filter_map(count).collect::<Vec<_>>().join(", ");
         let files = services.iter().find_map(|it| it.spec.labels.get(CONFIG_FILES)).cloned();

@@ -8,12 +8,12 @@ use crate::cli::args::service::Logs as ServiceLogs;
 use crate::cli::client::encode;
 use crate::cli::commands::service::logs::{ProjectStyle, parse_time, run_for_project};
 use crate::cli::context::Context;
+use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::wait::replicas;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
-use crate::model::compose_labels::is_one_off;
 use crate::model::engine::service::{Service, ServiceSpec};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub(super) fn run(args: &Logs, project: &Deployed, ctx: &mut Context) -> Result<
     let mut route = format!("/skep/logs?current=1&service={}&", ids.join(","));
     let mut tty = false;
     if let Some(index) = args.index.filter(|index| *index > 0) {
-        let (tasks, _) = replicas::fetch_tasks(&ctx.client, &project.name)?;
+        let tasks = cluster::tasks(&ctx.client, &project.name)?;
         let mut tasks = replicas::of(&services[0], &tasks).into_iter().map(|it| it.task);
         let task = tasks.find(|task| services.len() == 1 && task.slot == index);
         let task =
@@ -79,7 +79,7 @@ fn follow(args: &Logs, project: &Deployed, ctx: &mut Context) -> Result<(), CliE
             continue;
         };
         state.services.retain(|Service { spec, .. }| {
-            !is_one_off(&spec.labels) && (project.keys.is_empty() || project.selects(key_of(spec)))
+            !spec.kind().is_one_off() && (project.keys.is_empty() || project.selects(key_of(spec)))
         });
         if !follower.poll(&ctx.client, &state)? && state.services.is_empty() {
             return Ok(());

@@ -3,10 +3,9 @@
 use crate::cli::args::compose_containers::Rm;
 use crate::cli::context::{Context, confirm};
 use crate::cli::deploy::apply::{stop, volumes};
+use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::replicas;
-use crate::cli::deploy::wait::snapshot::has_ended;
 use crate::cli::error::CliError;
 use crate::model::engine::service::Service;
 
@@ -15,9 +14,9 @@ pub(super) fn run(args: &Rm, project: &Deployed, ctx: &mut Context) -> Result<()
     if args.stop {
         stop::stop(progress, &project.name, stopped.clone(), None)?;
     }
-    let (tasks, _) = replicas::fetch_tasks(&ctx.client, &project.name)?;
+    let tasks = cluster::tasks(&ctx.client, &project.name)?;
     stopped.retain(|Service { id, spec, .. }| {
-        let has_exited = tasks.iter().all(|it| it.service_id != *id || has_ended(it));
+        let has_exited = tasks.iter().all(|it| it.service_id != *id || it.has_ended());
         args.stop || spec.stopped || (has_exited && spec.schedule.is_empty())
     });
     if stopped.is_empty() {

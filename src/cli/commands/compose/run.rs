@@ -9,15 +9,14 @@ use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::one_off::definition::check_name;
 use crate::cli::deploy::one_off::{self, Session};
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
-use crate::cli::deploy::plan::order::is_idle;
 use crate::cli::deploy::select::{load_stack, others, position};
-use crate::cli::deploy::wait::replicas;
+use crate::cli::deploy::wait::{is_idle, replicas};
 use crate::cli::deploy::{cluster, deploy};
 use crate::cli::error::{CliError, report};
 use crate::compose::project::is_enabled;
-use crate::model::compose_labels::{AWAIT_CLIENT, CONTAINER_NAME, is_one_off};
+use crate::model::compose_labels::CONTAINER_NAME;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::model::kind::StartMode;
 use crate::model::name::NAME_BYTES_MAX;
 
 /// A project keeps this many exited containers without a name. Older ones are removed.
@@ -39,13 +38,13 @@ pub(super) fn run(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(
 
 /// Keeps [`KEPT_MAX`] of the exited containers that had a client and have no name.
 fn remove_oldest(ctx: &Context, project: &str) -> Result<(), CliError> {
-    let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", project)?;
+    let tasks = cluster::tasks(&ctx.client, project)?;
     let mut kept: Vec<Service> = cluster::list(&ctx.client, "/services", project)?;
     kept.retain(|job @ Service { spec, .. }| {
         let mut containers = spec.task_template.container_spec.iter();
-        is_one_off(&spec.labels)
+        spec.kind().is_one_off()
             && is_idle(job, &tasks)
-            && (spec.stopped || spec.labels.contains_key(AWAIT_CLIENT))
+            && (spec.stopped || StartMode::AwaitClient.last(&spec.labels).is_some())
             && containers.all(|it| !it.labels.contains_key(CONTAINER_NAME))
     });
     kept.sort_unstable_by_key(|it| it.version.index);
@@ -57,20 +56,20 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
     let (project, mut stack) = load_stack(files, &args.words[..1])?;
     build::set_output(&mut stack, args.quiet_build || args.quiet, false);
     let service = &stack.services[position(&stack, &args.words[0])?];
-    let (tasks, _) = replicas::fetch_tasks(&ctx.client, &stack.name)?;
+    let tasks = cluster::tasks(&ctx.client, &stack.name)?;
     one_off::with_free_name(&mut || {
         let deployed: Vec<Service> = cluster::list(&ctx.client, "/services", &stack.name)?;
         let current = deployed.iter().filter(|it| it.spec.name == service.spec.name);
         let replica = current.flat_map(|it| replicas::of(it, &tasks)).map(|it| it.task);
         let replica =
-            replica.filter(|it| !it.node_id.is_empty()).min_by_key(|it| !replicas::is_running(it));
+            replica.filter(|it| !it.node_id.is_empty()).min_by_key(|it| !it.verdict.has_process());
         let specs =
             deployed.iter().map(|it| &it.spec).chain(stack.services.iter().map(|it| &it.spec));
         let name = free_name(&service.spec.name, &specs.map(|it| &it.name).collect::<Vec<_>>());
-        let mut job = job::derive(service, &name, replica, &project, args)?;
+        let mut job = job::derive(service, &name, replica.map(|it| &**it), &project, args)?;
         job::set_command(&mut job, &project, args)?;
         job::add_mounts(&mut job, &args.volume, (&project, &stack), &ctx.client)?;
-        job.spec.labels.extend((!args.detach).then(|| (AWAIT_CLIENT.to_owned(), "0".to_owned())));
+        StartMode::AwaitClient.set(&mut job.spec.labels, (!args.detach).then_some(0));
         let mut extended = stack.clone();
         extended.services.push(job);
         let options = DeployOptions {

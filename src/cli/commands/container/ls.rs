@@ -88,7 +88,7 @@ fn container_row(it: &ContainerSummary, node: &NodeClient, no_trunc: bool, now: 
         ("ID", id),
         ("Image", image.to_owned()),
         ("Command", format!("{command:?}")),
-        ("State", it.state.clone()),
+        ("State", it.state.to_string()),
         ("Status", it.status.clone()),
         ("Ports", it.ports.iter().map(port).collect::<Vec<_>>().join(", ")),
         ("Names", names.join(",")),

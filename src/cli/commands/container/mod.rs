@@ -17,10 +17,11 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;
 use crate::cli::output::{age, format, log_stream};
-use crate::model::compose_labels::is_compose;
 use crate::model::engine::container::{ContainerInspect, ContainerWait, PortBinding};
 use crate::model::engine::stream::DETAIL_TASK;
 use crate::model::engine::task::Task;
+use crate::model::kind::ServiceKind;
+use crate::model::task::TaskState;
 
 /// `wait` fails after this many errors in a row, which are at least a second apart.
 const WAIT_FAILURES_MAX: u32 = 60;
@@ -90,13 +91,13 @@ fn kill(name: &str, ctx: &mut Context) -> Result<(), CliError> {
         ctx.client.get(&container_path(name, "json")).unwrap_or_default();
     ctx.client.stream("POST", &container_path(name, "kill"), Payload::None)?;
     let (labels, start) = (&container.config.labels, Instant::now());
-    let has_ports = is_compose(labels) && !container.host_config.port_bindings.is_empty();
+    let has_ports =
+        ServiceKind::of(labels).is_compose() && !container.host_config.port_bindings.is_empty();
     while let Some(id) = labels.get(DETAIL_TASK).filter(|_| has_ports)
         && start.elapsed() < Duration::from_secs(3)
-        && ctx
-            .client
-            .get::<Task>(&format!("/tasks/{id}"))
-            .is_ok_and(|it| it.desired_state == "running" || it.status.state == "running")
+        && ctx.client.get::<Task>(&format!("/tasks/{id}")).is_ok_and(|it| {
+            it.desired_state == TaskState::Running || it.status.state == TaskState::Running
+        })
     {
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::sync::Mutex;
 use crate::model::engine::node::Node;
+use crate::model::node::NodeState;
 
 /// A resource that has its own polling thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +96,7 @@ impl Feed {
     /// The IDs of the nodes whose usage can be requested.
     pub(super) fn ready_nodes(&self) -> Vec<String> {
         let nodes = self.nodes();
-        let ready = nodes.iter().filter(|node| node.status.state == "ready");
+        let ready = nodes.iter().filter(|node| node.status.state == NodeState::Ready);
         ready.map(|node| node.id.clone()).collect()
     }
 

@@ -18,6 +18,9 @@ use crate::model::engine::standby::Standby;
 use crate::model::engine::task::{Task, TaskSpec};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::image::reference::strip_digest;
+use crate::model::service::UpdateState;
+use crate::model::task::TaskState;
+use crate::model::verdict::Verdict;
 
 /// Maximum number of stopped tasks per slot. Older ones are omitted.
 const SLOT_HISTORY_MAX: usize = 3;
@@ -92,7 +95,9 @@ fn standby(standby: &Standby) -> Value {
 
 /// Whether an update or a rollback is in progress or paused.
 pub(super) fn has_unfinished_update(service: &Service) -> bool {
-    service.update_status.as_ref().is_some_and(|update| !update.state.ends_with("completed"))
+    service.update_status.as_ref().is_some_and(|update| {
+        !matches!(update.state, UpdateState::Completed | UpdateState::RollbackCompleted)
+    })
 }
 
 /// Services and tasks. `up_to_date` has the IDs of the tasks that match their service's spec.
@@ -104,8 +109,8 @@ pub(super) fn workload(
 ) -> Value {
     let now = age::now_micros();
     let is_updated = |rated: &&RatedTask<'_>| {
-        rated.task.status.state == "running"
-            && !rated.is_lost
+        rated.task.status.state == TaskState::Running
+            && rated.verdict != Verdict::Lost
             && up_to_date.contains(&rated.task.id)
     };
     let (mut service_summaries, mut task_summaries) = (Vec::new(), Vec::new());
@@ -156,7 +161,9 @@ fn port(port: &PortConfig) -> String {
 fn recent(mut tasks: Vec<RatedTask<'_>>) -> Vec<RatedTask<'_>> {
     let mut history = BTreeMap::<_, usize>::new();
     tasks.retain(|rated| {
-        if rated.task.desired_state != "shutdown" || rated.task.status.state == "running" {
+        if rated.task.desired_state != TaskState::Shutdown
+            || rated.task.status.state == TaskState::Running
+        {
             return true;
         }
         let count = history.entry(rated.slot).or_default();
@@ -174,7 +181,7 @@ fn task(rated: &RatedTask<'_>) -> Value {
         "name": rated.name,
         "node": task.node_id,
         "image": image(&task.spec),
-        "state": if rated.is_lost { "lost" } else { &task.status.state },
+        "state": if rated.verdict == Verdict::Lost { "lost" } else { task.status.state.as_str() },
         "desired": task.desired_state,
         "health": health(&rated.health),
         "isCurrent": rated.is_current,

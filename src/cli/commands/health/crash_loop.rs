@@ -2,6 +2,7 @@
 
 use super::task::RatedTask;
 use super::{MINUTE, SECOND, is_within, micros};
+use crate::model::verdict::Verdict;
 
 /// Older exits do not count.
 const WINDOW: i64 = 60 * MINUTE;
@@ -22,14 +23,15 @@ pub(super) fn is_looping(
     let created = |rated: &RatedTask<'_>| micros(&rated.task.created_at);
     // The API has no start time of an ended task. The backoff only grows, so none of them has
     // waited longer than the current task.
-    let start = if current.task.status.state == "running" {
+    let start = if current.verdict.is_up() {
         changed(current)
     } else {
         now.max(micros(&current.task.not_before))
     };
     let has_crashed = |rated: &RatedTask<'_>| {
         let is_early = changed(rated) - created(rated) < start - created(current) + EARLY_EXIT;
-        rated.has_failed() || (rated.task.status.state == "complete" && is_early && !may_exit)
+        rated.verdict == Verdict::Failed
+            || (rated.verdict == Verdict::Completed && is_early && !may_exit)
     };
     let interval = (changed(last) - changed(second)).max(changed(second) - changed(first));
     [last, second, first].into_iter().all(has_crashed)

@@ -4,7 +4,9 @@ use super::{Health, Level, sentences};
 use crate::cli::text::capitalize;
 use crate::model::engine::diagnosis::{KIND_MEMORY_LIMIT, Warning};
 use crate::model::engine::node::Node;
+use crate::model::engine::state::Reachability;
 use crate::model::engine::usage::NodeUsage;
+use crate::model::node::NodeState;
 
 const FULL_PERCENT: u64 = 90;
 const HOT_CELSIUS: i64 = 80;
@@ -12,17 +14,19 @@ const HOT_CELSIUS: i64 = 80;
 pub(crate) fn of_state(node: &Node) -> Health {
     let message = capitalize(&node.status.message);
     let is_unreachable =
-        node.manager_status.iter().any(|status| status.reachability == "unreachable");
-    let (level, label, reason) = match (&*node.status.state, &*node.spec.availability) {
-        ("down", _) if message.is_empty() => (Level::Bad, "Down", "No contact with the leader."),
-        ("down", _) => (Level::Bad, "Down", &*message),
-        ("ready", _) if is_unreachable => {
+        node.manager_status.iter().any(|status| status.reachability == Reachability::Unreachable);
+    let (level, label, reason) = match (node.status.state, &*node.spec.availability) {
+        (NodeState::Down, _) if message.is_empty() => {
+            (Level::Bad, "Down", "No contact with the leader.")
+        }
+        (NodeState::Down, _) => (Level::Bad, "Down", &*message),
+        (NodeState::Ready, _) if is_unreachable => {
             (Level::Warn, "Unreachable", "The leader cannot reach this manager.")
         }
-        ("ready", "drain") => (Level::Idle, "Drained", ""),
-        ("ready", "pause") => (Level::Idle, "Paused", ""),
-        ("ready", _) => (Level::Ok, "Ready", ""),
-        (state, _) => (Level::Warn, state, &*message),
+        (NodeState::Ready, "drain") => (Level::Idle, "Drained", ""),
+        (NodeState::Ready, "pause") => (Level::Idle, "Paused", ""),
+        (NodeState::Ready, _) => (Level::Ok, "Ready", ""),
+        (state, _) => (Level::Warn, state.as_str(), &*message),
     };
     Health::new(level, label, reason)
 }

@@ -1,14 +1,15 @@
 //! The health of a service, from its status and the history of its slots.
 
-use super::task::{RatedTask, is_global};
+use super::task::RatedTask;
 use super::{Health, Level, MINUTE, crash_loop, is_within, sentences, time_until};
 use crate::cli::deploy::wait::snapshot::is_periodic;
 use crate::cli::output::age;
 use crate::cli::tasks::rollback_cause;
-use crate::model::compose_labels::is_one_off;
 use crate::model::engine::service::Service;
 use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::update_labels::{FAILED_IMAGE, PREVIOUS_IMAGE};
+use crate::model::service::UpdateState;
+use crate::model::task::TaskState;
+use crate::model::verdict::Verdict;
 
 /// How long a failed task marks its service, even if its replacement runs.
 const RECENT_FAILURE: i64 = MINUTE;
@@ -45,19 +46,19 @@ pub(crate) fn rate(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Heal
 
 /// Rates a service that `compose update` has left stopped, or just rolled back.
 fn rate_compose_update(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Option<Health> {
-    let labels = &service.spec.labels;
+    let (labels, update) = (&service.spec.labels, service.spec.update_labels());
     if service.spec.stopped
-        && labels.contains_key(PREVIOUS_IMAGE)
+        && update.is_unfinished()
         && !is_within(UPDATE_DURATION, &service.updated_at, now)
     {
         let reason =
             format!("'skep compose -p {} update' lists the choices", labels.get(LABEL_NAMESPACE)?);
         return Some(Health::new(Level::Warn, "Update unfinished", &reason));
     }
-    let image = labels.get(FAILED_IMAGE)?;
+    let image = update.failed_image?;
     let failed = tasks.iter().find(|RatedTask { task, is_current, .. }| {
         !is_current
-            && task.spec.container_spec.iter().any(|container| container.image == *image)
+            && task.spec.container_spec.iter().any(|container| container.image == image)
             && is_within(RECENT_ROLLBACK, &task.status.timestamp, now)
     });
     failed.map(|_| Health::new(Level::Warn, "Update failed", &format!("{image} did not work")))
@@ -113,7 +114,7 @@ fn rate_without_tasks(service: &Service, now: i64) -> Option<Health> {
         (Level::Idle, "Stopped")
     } else if service.spec.mode.replicated_job.is_some() && status.desired_tasks == 0 {
         (Level::Idle, "Complete")
-    } else if is_one_off(&service.spec.labels) && status.running_tasks == 0 {
+    } else if service.spec.kind().is_one_off() && status.running_tasks == 0 {
         // `compose run` reports the result to its user.
         (Level::Idle, "One-off")
     } else {
@@ -136,11 +137,11 @@ fn rate_update(
         let failure = service.failed_task().and_then(describe);
         Health::new(Level::Bad, label, failure.as_ref().unwrap_or(&update.message))
     };
-    match update.state.as_str() {
-        "updating" => Some(Health::new(level, "Updating", cause)),
-        "rollback_started" => Some(Health::new(level, "Rolling back", cause)),
-        "paused" => Some(paused("Update paused")),
-        "rollback_paused" => Some(paused("Rollback paused")),
+    match update.state {
+        UpdateState::Updating => Some(Health::new(level, "Updating", cause)),
+        UpdateState::RollbackStarted => Some(Health::new(level, "Rolling back", cause)),
+        UpdateState::Paused => Some(paused("Update paused")),
+        UpdateState::RollbackPaused => Some(paused("Rollback paused")),
         _ if cause.is_empty()
             && is_within(RECENT_ROLLBACK, update.completed_at.as_deref()?, now) =>
         {
@@ -156,7 +157,7 @@ fn rate_update(
 fn rate_missing_tasks(service: &Service, tasks: &[RatedTask<'_>]) -> Health {
     let current =
         |level| tasks.iter().find(|rated| rated.is_current && rated.health.level == level);
-    let has_exited = tasks.iter().any(|rated| rated.task.status.state == "complete");
+    let has_exited = tasks.iter().any(|rated| rated.verdict == Verdict::Completed);
     match (current(Level::Busy), current(Level::Idle)) {
         (None, Some(next)) => Health::new(Level::Idle, "Scheduled", &next.health.reason),
         (None, None) if has_exited && !is_job(service) => {
@@ -170,7 +171,8 @@ fn worst_fault(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Option<(
     let run = service.job_status.as_ref().map(|job| &job.job_iteration);
     let mut slots: Vec<Vec<&RatedTask<'_>>> = Vec::new();
     for rated in tasks {
-        if rated.task.desired_state == "remove" || rated.task.job_iteration.as_ref() != run {
+        if rated.task.desired_state == TaskState::Remove || rated.task.job_iteration.as_ref() != run
+        {
             continue;
         }
         match slots.iter_mut().find(|slot| slot[0].slot == rated.slot) {
@@ -185,7 +187,7 @@ fn slot_fault(service: &Service, slot: &[&RatedTask<'_>], now: i64) -> Option<(F
     let may_exit = is_job(service) || is_periodic(service);
     let Some(current) = slot.iter().find(|rated| rated.is_current) else {
         // The manager has not acted on this exit yet.
-        if slot[0].task.desired_state == "running"
+        if slot[0].task.desired_state == TaskState::Running
             && crash_loop::is_looping(slot[0], &slot[1..], may_exit, now)
         {
             return Some((Fault::CrashLoop, slot[0].describe(now)));
@@ -194,12 +196,11 @@ fn slot_fault(service: &Service, slot: &[&RatedTask<'_>], now: i64) -> Option<(F
             .then(|| (Fault::Ended, slot[0].describe(now)));
     };
     let status = &current.task.status;
-    let is_handover = status.state != "running"
+    let is_handover = !current.verdict.is_up()
         && is_within(HANDOVER_GRACE, &status.timestamp, now)
-        && service
-            .update_status
-            .iter()
-            .any(|update| matches!(&*update.state, "updating" | "rollback_started"));
+        && service.update_status.iter().any(|update| {
+            matches!(update.state, UpdateState::Updating | UpdateState::RollbackStarted)
+        });
     if current.health.is_problem() && !is_handover {
         return Some((Fault::Blocked, current.describe(now)));
     }
@@ -209,9 +210,11 @@ fn slot_fault(service: &Service, slot: &[&RatedTask<'_>], now: i64) -> Option<(F
     let last = history.first()?;
     let fault = if crash_loop::is_looping(current, &history, may_exit, now) {
         Fault::CrashLoop
-    } else if last.has_failed() && status.state != "running" {
+    } else if last.verdict == Verdict::Failed && !current.verdict.is_up() {
         Fault::Ended
-    } else if last.has_failed() && is_within(RECENT_FAILURE, &last.task.status.timestamp, now) {
+    } else if last.verdict == Verdict::Failed
+        && is_within(RECENT_FAILURE, &last.task.status.timestamp, now)
+    {
         Fault::Restarted
     } else {
         return None;
@@ -224,15 +227,16 @@ fn slot_fault(service: &Service, slot: &[&RatedTask<'_>], now: i64) -> Option<(F
 /// Whether it is a fault that `last` is the last task of its slot.
 fn lacks_successor(service: &Service, last: &RatedTask<'_>, now: i64) -> bool {
     let status = &last.task.status;
-    if is_global(service) {
+    if service.spec.mode.is_global() {
         // A global service keeps the history of nodes on which it no longer runs.
-        return status.state == "failed" || (is_job(service) && last.has_failed());
+        return status.state == TaskState::Failed
+            || (is_job(service) && last.verdict == Verdict::Failed);
     }
     let is_short =
         service.service_status.iter().any(|count| count.running_tasks < count.desired_tasks);
     let is_overdue =
-        status.state != "complete" && !is_within(HANDOVER_GRACE, &status.timestamp, now);
-    is_short && (last.has_failed() || is_overdue)
+        status.state != TaskState::Complete && !is_within(HANDOVER_GRACE, &status.timestamp, now);
+    is_short && (last.verdict == Verdict::Failed || is_overdue)
 }
 
 const fn is_job(service: &Service) -> bool {

@@ -1,13 +1,15 @@
 //! The health of a task.
 
 use super::{Health, Level, micros, time_until};
-use crate::cli::commands::tasks::has_ended;
 use crate::cli::deploy::wait::snapshot::is_periodic;
 use crate::cli::output::{age, cause};
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
+use crate::model::node::NodeState;
+use crate::model::task::TaskState;
+use crate::model::verdict::Verdict;
 
 #[derive(Debug)]
 pub(crate) struct RatedTask<'a> {
@@ -19,8 +21,7 @@ pub(crate) struct RatedTask<'a> {
     pub health: Health,
     /// The task runs or is meant to.
     pub is_current: bool,
-    /// The task had not ended when its node went down.
-    pub is_lost: bool,
+    pub verdict: Verdict,
 }
 
 /// Rates those of `tasks` that belong to the service. Returns the newest first.
@@ -42,25 +43,16 @@ pub(crate) fn of_service<'a>(
 impl<'a> RatedTask<'a> {
     fn new(task: &'a Task, service: &Service, nodes: &[Node], now: i64) -> Self {
         let node = nodes.iter().find(|node| node.id == task.node_id);
-        let down = node.filter(|node| node.status.state == "down" && !has_ended(task));
-        let health = match down {
-            Some(node) => {
-                Health::new(Level::Bad, "Lost", &format!("{} is down", node.description.hostname))
-            }
-            None => rate(task, service, now),
-        };
-        let (name, slot) = if is_global(service) {
+        let verdict = task.verdict(node.is_some_and(|node| node.status.state == NodeState::Down));
+        let host = node.map_or("", |node| &node.description.hostname);
+        let health = rate(task, verdict, service, host, now);
+        let (name, slot) = if service.spec.mode.is_global() {
             (service.spec.name.clone(), (0, task.node_id.as_str()))
         } else {
             (format!("{}.{}", service.spec.name, task.slot), (task.slot, ""))
         };
-        let runs = task.status.state == "running" && down.is_none();
-        let is_current = runs || (is_wanted(task) && !has_ended(task));
-        Self { task, name, slot, health, is_current, is_lost: down.is_some() }
-    }
-
-    pub(super) fn has_failed(&self) -> bool {
-        matches!(&*self.task.status.state, "failed" | "rejected")
+        let is_current = verdict.is_up() || (task.should_run() && !task.has_ended());
+        Self { task, name, slot, health, is_current, verdict }
     }
 
     /// For example `web.1 failed 5 seconds ago: non-zero exit (3)`.
@@ -68,44 +60,41 @@ impl<'a> RatedTask<'a> {
         let (name, Health { label, reason, .. }) = (&self.name, &self.health);
         let age = age::ago(&self.task.status.timestamp, now).to_lowercase();
         let colon = if reason.is_empty() { "" } else { ": " };
-        let verb = match &*self.task.status.state {
-            "failed" => "failed",
-            "rejected" => "was rejected",
-            "complete" => "exited",
-            _ if has_ended(self.task) => "stopped",
+        let verb = match self.verdict {
+            Verdict::Failed if self.task.status.state == TaskState::Rejected => "was rejected",
+            Verdict::Failed => "failed",
+            Verdict::Completed => "exited",
+            Verdict::Stopped => "stopped",
             _ => return format!("{name} is {}{colon}{reason}", label.to_lowercase()),
         };
         format!("{name} {verb} {age}{colon}{reason}")
     }
 }
 
-pub(super) const fn is_global(service: &Service) -> bool {
-    service.spec.mode.global.is_some() || service.spec.mode.global_job.is_some()
-}
-
-fn is_wanted(task: &Task) -> bool {
-    !matches!(&*task.desired_state, "shutdown" | "remove")
-}
-
-fn rate(task: &Task, service: &Service, now: i64) -> Health {
-    let (level, label) = match task.status.state.as_str() {
-        state @ ("failed" | "rejected") => (Level::Bad, state),
-        state if has_ended(task) => (Level::Idle, state),
-        "running" if !is_wanted(task) => (Level::Busy, "Stopping"),
-        _ if !is_wanted(task) => (Level::Idle, "Cancelled"),
-        _ if task.status.unhealthy => (Level::Warn, "Unhealthy"),
-        "running" => (Level::Ok, "Running"),
-        _ => return rate_unstarted(task, service, now),
+fn rate(task: &Task, verdict: Verdict, service: &Service, host: &str, now: i64) -> Health {
+    let (level, label) = match verdict {
+        Verdict::Lost => return Health::new(Level::Bad, "Lost", &format!("{host} is down")),
+        Verdict::Failed => (Level::Bad, task.status.state.as_str()),
+        Verdict::Completed | Verdict::Stopped => (Level::Idle, task.status.state.as_str()),
+        _ if !task.should_run() && verdict.is_up() => (Level::Busy, "Stopping"),
+        _ if !task.should_run() => (Level::Idle, "Cancelled"),
+        Verdict::Unhealthy => (Level::Warn, "Unhealthy"),
+        Verdict::Running => (Level::Ok, "Running"),
+        Verdict::Waiting | Verdict::Blocked | Verdict::Starting => {
+            return rate_unstarted(task, service, now);
+        }
     };
     Health::new(level, label, &error(task))
 }
 
 fn rate_unstarted(task: &Task, service: &Service, now: i64) -> Health {
     let status = &task.status;
+    // After a reboot, a task is listed as running before it has started again.
+    let state = status.state.min(TaskState::Starting).as_str();
     match (&status.pull, time_until(&task.not_before, now)) {
         (Some(pull), _) => Health::new(Level::Busy, "Pulling", &capitalize(&pull.to_string())),
-        _ if !status.err.is_empty() => Health::new(Level::Warn, &status.state, &error(task)),
-        (_, None) => Health::new(Level::Busy, &status.state, ""),
+        _ if !status.err.is_empty() => Health::new(Level::Warn, state, &error(task)),
+        (_, None) => Health::new(Level::Busy, state, ""),
         (_, Some(delay)) if is_periodic(service) => {
             Health::new(Level::Idle, "Waiting", &format!("next run in {delay}"))
         }

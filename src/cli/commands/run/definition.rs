@@ -10,7 +10,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::input::environment;
 use crate::cli::parse::{mount, value};
 use crate::compose::stack::{Service, Stack};
-use crate::model::compose_labels::{CONFIG_FILES, STANDALONE};
+use crate::model::compose_labels::CONFIG_FILES;
 use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::container_spec::Mount;
 use crate::model::volume::is_anonymous;
@@ -31,7 +31,7 @@ pub(super) fn stack(
     let mut stack = translate(project, service, root)?;
     let service = &mut stack.services[0];
     service.spec.labels.remove(CONFIG_FILES);
-    service.spec.labels.insert(STANDALONE.to_owned(), "true".to_owned());
+    service.spec.mark_standalone();
     for network in &mut service.spec.task_template.networks {
         network.aliases.retain(|it| it != KEY || it == name);
     }

@@ -21,12 +21,12 @@ use crate::cli::deploy::{cluster, deploy};
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age::now_micros;
 use crate::compose::stack::Service as Wanted;
-use crate::model::compose_labels::{AUTO_REMOVE, AWAIT_CLIENT, is_compose};
 use crate::model::container::LEVEL;
 use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::service::Service;
 use crate::model::engine::stream::DETAIL_SERVICE;
 use crate::model::engine::task::Task;
+use crate::model::kind::StartMode;
 
 /// Docker's exit status if the command itself has failed.
 const NOT_STARTED: u8 = 125;
@@ -69,7 +69,7 @@ fn write_for_run(args: &Run, ctx: &mut Context) -> Result<Service, CliError> {
             make_one_off(&mut service.spec, true);
         }
         if !args.detach {
-            service.spec.labels.insert(AWAIT_CLIENT.to_owned(), "0".to_owned());
+            StartMode::AwaitClient.set(&mut service.spec.labels, Some(0));
         }
     };
     if !args.rm || flags.name.is_some() {
@@ -132,10 +132,9 @@ fn check_level(client: &Client) -> Result<(), CliError> {
 fn service_of(client: &Client, container: &ContainerInspect) -> Result<Service, CliError> {
     let id = container.config.labels.get(DETAIL_SERVICE).map_or("", String::as_str);
     let service: Service = client.get(&format!("/services/{id}"))?;
-    let (name, mode) = (&service.spec.name, &service.spec.mode);
-    let count = mode.replicated.as_ref().and_then(|it| it.replicas);
-    match count.or(mode.replicated_job.as_ref().and_then(|it| it.total_completions)) {
-        _ if !is_compose(&service.spec.labels) => Err(plain(format!(
+    let name = &service.spec.name;
+    match service.spec.mode.count() {
+        _ if !service.spec.kind().is_compose() => Err(plain(format!(
             "the container belongs to service {name}: use the commands of 'skep service'"
         ))),
         Some(1) => Ok(service),
@@ -154,14 +153,14 @@ pub(super) fn start_attached(args: &Start, ctx: &mut Context) -> Result<(), CliE
     if !inspected.state.running {
         check_level(&ctx.client)?;
         let service = service_of(&ctx.client, &inspected)?;
-        if service.is_held() || service.spec.labels.contains_key(AUTO_REMOVE) {
+        if service.is_held() || service.spec.removes_itself() {
             return Err(plain(format!("{name} cannot start as it is: create it again")));
         }
         let earlier: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(&service))?;
         services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
             let start = spec.task_template.force_update.wrapping_add(1);
             (spec.stopped, spec.task_template.force_update) = (false, start);
-            spec.labels.insert(AWAIT_CLIENT.to_owned(), start.to_string());
+            StartMode::AwaitClient.set(&mut spec.labels, Some(start));
             Ok(true)
         })?;
         let session = Session { failure_status: NOT_STARTED, ..Session::default() };

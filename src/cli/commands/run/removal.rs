@@ -7,13 +7,11 @@ use crate::cli::commands::service::logs::parse_time;
 use crate::cli::context::{Context, Destination, confirm};
 use crate::cli::deploy::apply::{stop, volumes};
 use crate::cli::deploy::one_off::{self, project_of};
-use crate::cli::deploy::plan::order::is_idle;
+use crate::cli::deploy::wait::is_idle;
 use crate::cli::error::{CliError, plain, report};
 use crate::cli::output::age;
-use crate::model::compose_labels::{STANDALONE, is_one_off};
 use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
 
 pub(in crate::cli::commands) fn remove(
     name: &str,
@@ -54,7 +52,7 @@ pub(in crate::cli::commands) fn remove(
         (false, _) => {}
     }
     let (silent, project) = (&mut ctx.redirected(Destination::Nowhere), project_of(&service));
-    if service.spec.labels.contains_key(STANDALONE) {
+    if service.spec.kind().is_standalone() {
         one_off::remove(ctx, &service)?;
     } else {
         stop::remove(silent, project, &[&service], None)?;
@@ -75,10 +73,9 @@ pub(in crate::cli::commands) fn prune(args: &Prune, ctx: &mut Context) -> Result
     if !args.force && !confirm(ctx, warning)? {
         return Ok(());
     }
-    let (services, tasks): (Vec<Service>, Vec<Task>) =
-        (ctx.client.get("/services")?, ctx.client.get("/tasks")?);
-    let is_from_run =
-        |it: &&Service| it.spec.labels.contains_key(STANDALONE) || is_one_off(&it.spec.labels);
+    let services: Vec<Service> = ctx.client.get("/services")?;
+    let tasks = crate::cli::tasks::fetch(&ctx.client, &<_>::default())?;
+    let is_from_run = |it: &&Service| it.spec.kind().is_standalone() || it.spec.kind().is_one_off();
     for service in
         services.iter().filter(is_from_run).filter(|it| is_idle(it, &tasks) && is_old(it))
     {

@@ -20,9 +20,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
 use crate::cli::output::screen::Screen;
 use crate::cli::tasks::failed_task;
-use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
 
 /// Poll interval in milliseconds.
 const POLL_INTERVAL_MILLIS: u16 = 200;
@@ -100,9 +98,8 @@ fn watch(
 fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError> {
     let service: Service = client.get(&path(id)).map_err(|error| super::not_found(error, id))?;
     let filters = Filters::default().with("service", id).with("_up-to-date", "true");
-    let tasks: Vec<Task> = client.get(&filters.append_to("/tasks")?)?;
-    let nodes: Vec<Node> = client.get("/nodes")?;
+    let tasks = crate::cli::tasks::fetch(client, &filters)?;
     // After a rollback the failed task is not up to date, so the list does not contain it.
     let failed = failed_task(client, &service);
-    Ok(ServiceSnapshot { service, tasks, nodes, failed })
+    Ok(ServiceSnapshot { service, tasks, failed })
 }

@@ -8,7 +8,9 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::model::engine::node::Node;
 use crate::model::engine::standby::{DetachedCopy, Standby};
+use crate::model::engine::state::StandbyState;
 use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::node::NodeState;
 use crate::model::volume::{argument, describe};
 
 const PATH: &str = "/skep/detached-copies";
@@ -63,7 +65,9 @@ fn with_hint(error: CliError) -> CliError {
 /// A node that does not respond, or runs an older release, lists nothing.
 fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
     let mut all = Vec::new();
-    for node in client.get::<Vec<Node>>("/nodes")?.iter().filter(|it| it.status.state == "ready") {
+    for node in
+        client.get::<Vec<Node>>("/nodes")?.iter().filter(|it| it.status.state == NodeState::Ready)
+    {
         let client = client.on_node(&node.id);
         let copies = client.get_within::<Vec<DetachedCopy>>(PATH, LIST_TIMEOUT_SECS);
         for DetachedCopy { name, data, time } in copies.unwrap_or_default() {
@@ -73,7 +77,7 @@ fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
                 data,
                 node_id: node.id.clone(),
                 node_name: node.description.hostname.clone(),
-                state: "detached".to_owned(),
+                state: StandbyState::Detached,
                 age: micros.and_then(|it| u64::try_from(it).ok()?.checked_mul(1_000)),
                 problem: "it is from an earlier swarm: promote or remove it".to_owned(),
                 ..Standby::default()

@@ -11,6 +11,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::model::engine::standby::{RestorePoint, Standby};
+use crate::model::engine::state::StandbyState;
 use crate::model::restore_point::Reason;
 use crate::model::volume::describe;
 
@@ -133,8 +134,8 @@ pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Re
     );
     ask(&text, args.force, ctx)?;
     ctx.client.post_empty(&format!("{PATH}/{}/restore?point={number}", standby.id))?;
-    let last = watch(&standby, &|it| it.state != "restoring", ctx)?
-        .filter(|it| !matches!(&*it.state, "removing" | "promoting"));
+    let last = watch(&standby, &|it| it.state != StandbyState::Restoring, ctx)?
+        .filter(|it| !matches!(it.state, StandbyState::Removing | StandbyState::Promoting));
     let error =
         last.map_or_else(|| "the standby was removed or promoted".to_owned(), |it| it.error);
     if !error.is_empty() {

@@ -26,6 +26,7 @@ use crate::cli::output::standby::{
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::standby::{Standby, StandbyRequest, StandbySettings};
+use crate::model::engine::state::StandbyState;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::standby::{EXCLUSION_LEVEL, Settings};
 use crate::model::volume::{describe, is_bind};
@@ -90,7 +91,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     let (name, node) = (normalize(&args.volume), node_id(&ctx.client, args.node.as_deref())?);
     let is_meant = |standby: &Standby| {
         standby.covers(&name)
-            && standby.state != "removing"
+            && standby.state != StandbyState::Removing
             && node.as_ref().is_none_or(|id| [&standby.node_id, &standby.holder_id].contains(&id))
     };
     let old = fetch(&ctx.client)?.into_iter().find(is_meant).unwrap_or_default().settings;
@@ -125,7 +126,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         added.holder_name
     ))?;
     explain_exclusions(&added, ctx)?;
-    if added.state != "incomplete" {
+    if added.state != StandbyState::Incomplete {
         warn_if_stalled(&added, ctx)?;
     }
     warn_if_no_failover(&added, ctx)?;
@@ -133,18 +134,18 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
         ctx.print_error("Its services restart once if this changes their lease.")?;
         explain_lease(&added, ctx)?;
     }
-    if !args.detach && added.state == "incomplete" {
+    if !args.detach && added.state == StandbyState::Incomplete {
         ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
         let last_progress = Cell::new(Instant::now());
         let is_done = |it: &Standby| {
             if it.problem.is_empty() {
                 last_progress.set(Instant::now());
             }
-            it.state != "incomplete" || last_progress.get().elapsed() > PROBLEM_WAIT_MAX
+            it.state != StandbyState::Incomplete || last_progress.get().elapsed() > PROBLEM_WAIT_MAX
         };
         let last = watch(&added, &is_done, ctx)?;
         let last = last.ok_or_else(|| no_standby(&name))?;
-        if last.state == "incomplete" {
+        if last.state == StandbyState::Incomplete {
             return Err(plain(format!(
                 "the first copy fails, and is being retried: {}",
                 escape::single_line(&last.problem)
@@ -247,7 +248,7 @@ fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliE
     // A standby keeps its name when its group stops mounting that data.
     let is_covered = found.iter().any(|it| it.covers(name));
     found.retain(|it| {
-        (it.covers(name) || (it.name == name && !is_covered)) && it.state != "removing"
+        (it.covers(name) || (it.name == name && !is_covered)) && it.state != StandbyState::Removing
     });
     let choices = found.iter().map(summary).collect::<Vec<_>>().join(", ");
     // A removed node can be named only by its ID.
@@ -302,7 +303,7 @@ fn standby_row(standby: &Standby) -> Row {
         ("From", standby.holder_name.clone()),
         ("Node", standby.node_name.clone()),
         ("NodeID", standby.node_id.clone()),
-        ("State", capitalize(&standby.state)),
+        ("State", capitalize(standby.state.as_str())),
         ("Age", age(standby)),
         ("Interval", duration(settings.interval)),
         (

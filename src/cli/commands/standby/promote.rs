@@ -7,6 +7,8 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::node::Node;
 use crate::model::engine::standby::Standby;
+use crate::model::engine::state::StandbyState;
+use crate::model::node::NodeState;
 use crate::model::status::{CANCELLED, is_content_mismatch};
 use crate::model::volume::argument;
 
@@ -21,7 +23,7 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
     let standby = find(&ctx.client, &name, args.node.as_deref())?;
     let standby = after_reversal(standby, ctx)?.map_err(plain)?;
     let (from, to) = (&standby.holder_name, &standby.node_name);
-    if standby.state == "incomplete" {
+    if standby.state == StandbyState::Incomplete {
         return Err(plain(format!(
             "the first copy on {to} is not complete: see 'skep volume standby ls'"
         )));
@@ -49,7 +51,7 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
     super::explain_exclusions(&standby, ctx)?;
     ask(&format!("{copy}\n{effect}"), args.force, ctx)?;
     // The leader may have found an old disk image while the question was open.
-    let is_behind = |it: &Standby| it.id == standby.id && it.state == "behind";
+    let is_behind = |it: &Standby| it.id == standby.id && it.state == StandbyState::Behind;
     if !is_behind(&standby) && fetch(&ctx.client)?.iter().any(is_behind) {
         return Err(plain(format!(
             "the standby was not promoted: the copy on {to} has fallen behind since its age was \
@@ -86,9 +88,9 @@ fn after_reversal(
     standby: Standby,
     ctx: &mut Context,
 ) -> Result<Result<Standby, String>, CliError> {
-    let last = watch(&standby, &|it| it.state != "reversing" || !it.can_copy, ctx)?;
+    let last = watch(&standby, &|it| it.state != StandbyState::Reversing || !it.can_copy, ctx)?;
     Ok(match last.unwrap_or(standby) {
-        it if it.state == "reversing" => {
+        it if it.state == StandbyState::Reversing => {
             Err(format!("a switchover has not finished: {}", escape::single_line(&it.problem)))
         }
         it => Ok(it),
@@ -120,10 +122,12 @@ pub(super) fn attempt(
         .and_then(|it| client.post_empty(&format!("{PATH}/{}/promote?{it}", standby.id)).err());
     let has_lost_holder = || {
         let holder = client.get::<Node>(&format!("/nodes/{}", standby.holder_id));
-        holder.is_ok_and(|it| it.status.state != "ready")
+        holder.is_ok_and(|it| it.status.state != NodeState::Ready)
     };
     let is_done = |it: &Standby| {
-        it.state != "promoting" || !it.error.is_empty() || (needs_holder && has_lost_holder())
+        it.state != StandbyState::Promoting
+            || !it.error.is_empty()
+            || (needs_holder && has_lost_holder())
     };
     let last = watch(standby, &is_done, ctx)?;
     let is_promoted = |it: &Standby| it.name == standby.name && it.holder_id == standby.node_id;
@@ -131,11 +135,11 @@ pub(super) fn attempt(
         return Ok(None);
     }
     Ok(Some(match (refusal, last) {
-        (_, Some(it)) if it.state == "promoting" && !it.error.is_empty() => it.error,
+        (_, Some(it)) if it.state == StandbyState::Promoting && !it.error.is_empty() => it.error,
         (Some(refusal), _) => refusal.to_string(),
         (None, None) => "it was removed".to_owned(),
         (None, Some(it)) if !it.error.is_empty() => it.error,
-        (None, Some(it)) if it.state == "promoting" => {
+        (None, Some(it)) if it.state == StandbyState::Promoting => {
             format!("{} is not connected", it.holder_name)
         }
         (None, Some(it)) => format!("it is {}", it.state),

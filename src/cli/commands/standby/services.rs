@@ -11,10 +11,10 @@ use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
+use crate::cli::tasks;
 use crate::model::engine::restore::RestoreStatus;
 use crate::model::engine::service::Service;
 use crate::model::engine::standby::Standby;
-use crate::model::engine::task::Task;
 use crate::model::engine::volume::ClusterVolumeList;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,12 +33,13 @@ pub(super) fn wait_for_start(
     services.sort();
     services.dedup();
     for service in services {
-        if ctx.client.get::<Service>(&format!("/services/{service}"))?.is_held() {
+        let current: Service = ctx.client.get(&format!("/services/{service}"))?;
+        if current.is_held() {
             return Err(plain(format!(
                 "service {service} is held since the swarm was restored: deploy or update it to start it"
             )));
         }
-        while let Some(error) = obstacle(&ctx.client, &service, node)? {
+        while let Some(error) = obstacle(&ctx.client, &current, node)? {
             if start.elapsed() < START_TIMEOUT {
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
@@ -66,17 +67,10 @@ pub(super) fn wait_for_start(
     Ok(())
 }
 
-/// `None` unless a task has yet to start. The text is its error or that of its predecessor, if any.
-fn obstacle(client: &Client, service: &str, node: &str) -> Result<Option<String>, CliError> {
-    let path = Filters::default().with("service", service).append_to("/tasks")?;
-    let tasks: Vec<Task> = client.get(&path)?;
-    let is_wanted = |it: &&Task| matches!(&*it.desired_state, "ready" | "running");
-    let has_started = |it: &Task| matches!(&*it.status.state, "starting" | "running" | "complete");
+/// `None` unless a task has yet to start.
+fn obstacle(client: &Client, service: &Service, node: &str) -> Result<Option<String>, CliError> {
+    let tasks = tasks::fetch(client, &Filters::default().with("service", &service.id))?;
     // A restored leader keeps the old node's task while it waits for its workers.
-    let has_moved = tasks.iter().filter(is_wanted).any(|it| it.node_id == node);
-    Ok(tasks.iter().filter(is_wanted).find(|it| !has_moved || !has_started(it)).map(|task| {
-        let earlier = tasks.iter().filter(|it| it.slot == task.slot && !is_wanted(it));
-        let last = earlier.max_by_key(|it| &it.created_at).filter(|_| task.status.err.is_empty());
-        last.unwrap_or(task).status.err.clone()
-    }))
+    let has_moved = tasks.iter().any(|it| it.should_run() && it.node_id == node);
+    Ok(tasks::start_obstacle(service, &tasks, &|_| has_moved))
 }

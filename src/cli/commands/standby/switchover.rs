@@ -11,6 +11,7 @@ use crate::cli::commands::binds;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::standby::Standby;
+use crate::model::engine::state::StandbyState;
 use crate::model::standby::PROMOTION_KIND_LEVEL;
 
 /// How long the CLI waits for the first round in the new direction. The leader continues afterwards.
@@ -32,12 +33,14 @@ pub(in crate::cli::commands) fn between(
     }
     let (from, to) = (node_id(client, from)?, node_id(client, to)?);
     all.retain(|standby| {
-        standby.state != "removing"
+        standby.state != StandbyState::Removing
             && from.iter().all(|id| *id == standby.holder_id)
             && to.iter().all(|id| *id == standby.node_id)
     });
     let mut sorted =
-        Vec::from_iter(all.extract_if(.., |it| matches!(&*it.state, "current" | "promoting")));
+        Vec::from_iter(all.extract_if(.., |it| {
+            matches!(it.state, StandbyState::Current | StandbyState::Promoting)
+        }));
     sorted.append(&mut all);
     Ok(sorted)
 }
@@ -48,7 +51,7 @@ pub(in crate::cli::commands) fn begin(
     ctx: &mut Context,
 ) -> Result<Option<String>, CliError> {
     let (data, from, to) = (names(standby), &standby.holder_name, &standby.node_name);
-    if standby.state != "promoting" {
+    if standby.state != StandbyState::Promoting {
         match ctx.client.post_empty(&format!("{PATH}/{}/promote?{LOSSLESS}", standby.id)) {
             Err(CliError::Daemon { status: 409, message, .. }) => {
                 return Ok(Some(refusal(standby, &message)));
@@ -97,11 +100,13 @@ pub(super) fn describe(standby: &Standby, client: &Client) -> Result<String, Cli
 pub(super) fn finish(old: &Standby, is_lossless: bool, ctx: &mut Context) -> Result<(), CliError> {
     let (from, to) = (&old.holder_name, &old.node_name);
     ctx.print_error(&format!("The data is now on {to}."))?;
-    let is_successor =
-        |it: &Standby| it.name == old.name && it.node_id == old.holder_id && it.state != "removing";
+    let is_successor = |it: &Standby| {
+        it.name == old.name && it.node_id == old.holder_id && it.state != StandbyState::Removing
+    };
     let new = fetch(&ctx.client)?.into_iter().find(is_successor).unwrap_or_default();
-    let new = watch(&new, &|it| it.state != "reversing" || !it.can_copy, ctx)?.unwrap_or_default();
-    if new.state == "reversing" {
+    let new = watch(&new, &|it| it.state != StandbyState::Reversing || !it.can_copy, ctx)?
+        .unwrap_or_default();
+    if new.state == StandbyState::Reversing {
         ctx.print_error(&format!(
             "{from} becomes the standby later: {}",
             escape::single_line(&new.problem)
@@ -109,12 +114,14 @@ pub(super) fn finish(old: &Standby, is_lossless: bool, ctx: &mut Context) -> Res
     } else if is_lossless
         && new.error.is_empty()
         && feature_level(&ctx.client)? >= PROMOTION_KIND_LEVEL
-        && new.state != "incomplete"
+        && new.state != StandbyState::Incomplete
     {
         let start = Instant::now();
         watch(
             &new,
-            &|it| it.state != "behind" || !it.can_copy || start.elapsed() > ROUND_WAIT_MAX,
+            &|it| {
+                it.state != StandbyState::Behind || !it.can_copy || start.elapsed() > ROUND_WAIT_MAX
+            },
             ctx,
         )?;
         ctx.print_error(&format!("{from} is now the standby: its old files have become the copy, with the restore points."))?;

@@ -16,6 +16,7 @@ use crate::cli::node_warnings::labels;
 use crate::model::engine::node::Node;
 use crate::model::engine::upgrade::{NodeUpgrade, PATH};
 use crate::model::error_code::ErrorCode;
+use crate::model::node::NodeState;
 
 /// How long the command waits for one node's installation and its rollback.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(420);
@@ -98,7 +99,7 @@ fn plan(release: &Release, ctx: &mut Context) -> Result<Plan, CliError> {
     for (node, name) in nodes.iter().zip(labels(&names)) {
         let client = ctx.client.on_node(&node.id);
         let is_manager = node.manager_status.is_some();
-        let state = match fetch_state(&client, node.status.state == "down") {
+        let state = match fetch_state(&client, node.status.state == NodeState::Down) {
             Ok(state) => state,
             Err(Absence::TooOld) => {
                 plan.skip(&name, "its release is too old for --cluster", BY_HAND);

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use crate::cli::client::{Client, encode};
 use crate::cli::error::{CliError, error_line, plain};
 use crate::model::engine::node::Node;
+use crate::model::engine::state::CopyNodeState;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::error_code::ErrorCode;
+use crate::model::node::NodeState;
 use crate::model::volume::argument;
 
 /// How long an import waits for the leader to list a new volume. It then prints a warning.
@@ -69,10 +71,18 @@ pub(super) fn choose(
     let (id, hostname, state) = match (requested, copies.as_slice()) {
         (Some(name), _) => {
             let node: Node = client.get(&format!("/nodes/{}", encode(name)))?;
-            (node.id, node.description.hostname, node.status.state)
+            (
+                node.id,
+                node.description.hostname,
+                if node.status.state == NodeState::Down {
+                    CopyNodeState::Down
+                } else {
+                    CopyNodeState::Ready
+                },
+            )
         }
-        (None, []) => (swarm.node_id, hostname, String::new()),
-        (None, [only]) => (only.node_id.clone(), only.node_name.clone(), only.node_state.clone()),
+        (None, []) => (swarm.node_id, hostname, CopyNodeState::Ready),
+        (None, [only]) => (only.node_id.clone(), only.node_name.clone(), only.node_state),
         (None, _) => {
             return Err(plain(format!(
                 "volume {volume:?} is on several nodes ({}): choose one with --node",
@@ -80,7 +90,7 @@ pub(super) fn choose(
             )));
         }
     };
-    if matches!(state.as_str(), "down" | "removed") {
+    if matches!(state, CopyNodeState::Down | CopyNodeState::Removed) {
         let has_claim = copies.iter().any(|copy| copy.claimed && copy.node_id == id);
         let release = format!(
             ". After an import there, run 'skep volume release --to NODE {arg}'",

@@ -8,7 +8,6 @@ use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::plan::addresses::{AddressPlan, Reattachment};
 use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::wait::snapshot::has_ended;
 use crate::cli::error::{CliError, ignore_not_found};
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::task::Task;
@@ -31,7 +30,7 @@ pub(super) fn detach(plan: &AddressPlan, ctx: &mut Context, stack: &str) -> Resu
     while start.elapsed() < RELEASE_TIMEOUT {
         let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", stack)?;
         let mut held =
-            tasks.iter().filter(|it| has_ended(it)).flat_map(|it| &it.networks_attachments);
+            tasks.iter().filter(|it| it.has_ended()).flat_map(|it| &it.networks_attachments);
         if !held.any(|held| plan.networks.iter().any(|it| it.id == held.network.id)) {
             break;
         }

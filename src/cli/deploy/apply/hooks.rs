@@ -7,24 +7,23 @@ use crate::cli::args::exec::Exec;
 use crate::cli::attach::exec;
 use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
-use crate::cli::deploy::wait::snapshot::is_running;
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;
+use crate::cli::tasks::ObservedTask;
 use crate::model::engine::exec::ExecCreate;
 use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::task::Task;
 
 /// Runs the hooks in `label` in each running task that is not among `earlier`.
 pub(crate) fn run(
     ctx: &mut Context,
     spec: &ServiceSpec,
     label: &str,
-    earlier: &[Task],
+    earlier: &[ObservedTask],
 ) -> Result<(), CliError> {
     let Some(text) = spec.labels.get(label) else { return Ok(()) };
     let filters = Filters::default().with("service", &spec.name).with("desired-state", "running");
-    let mut tasks: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
-    tasks.retain(|task| is_running(task) && earlier.iter().all(|it| it.id != task.id));
+    let mut tasks = crate::cli::tasks::fetch(&ctx.client, &filters)?;
+    tasks.retain(|task| task.verdict.has_process() && earlier.iter().all(|it| it.id != task.id));
     for task in tasks {
         for hook in json::decode::<Vec<ExecCreate>>(text)? {
             let request = Exec {

@@ -12,13 +12,13 @@ use crate::cli::deploy::options::{DeployOptions, Goal};
 use crate::cli::deploy::plan::Plan;
 use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::deploy::spec::image_of;
-use crate::cli::deploy::wait::progress::{self, Progress};
+use crate::cli::deploy::wait::progress::Progress;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
 use crate::cli::output::screen::Screen;
 use crate::cli::output::task_pull;
-use crate::cli::tasks::failed_task;
+use crate::cli::tasks::{describe, failed_task};
 use crate::cli::text::ellipsis;
 use crate::compose::stack::{Condition, Defaults};
 use crate::model::compose_labels::POST_START;
@@ -144,7 +144,7 @@ impl<'a> Rollout<'a> {
                 && is_update_failure
                 && let Some(task) = failed_task(&ctx.client, service)
             {
-                failure.push_str(&format!("; {}", progress::describe(&task, service)));
+                failure.push_str(&format!("; {}", describe(&task, service)));
             }
         }
     }

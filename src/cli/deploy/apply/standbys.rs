@@ -16,6 +16,7 @@ use crate::cli::output::standby::{
 use crate::compose::stack::Standby;
 use crate::model::engine::node::Node;
 use crate::model::engine::standby as json;
+use crate::model::engine::state::StandbyState;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Settings};
 
@@ -49,7 +50,9 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
             continue;
         }
         existing.retain(|it| {
-            it.covers(name) && it.state != "removing" && !it.node_name.ends_with("(removed)")
+            it.covers(name)
+                && it.state != StandbyState::Removing
+                && !it.node_name.ends_with("(removed)")
         });
         if let Some((first, settings)) = applied
             .iter()
@@ -113,7 +116,7 @@ fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
             services.iter().flat_map(|it| mounts(&it.desired.spec)).any(|it| it.source == **name)
         };
         let mut kept = data.iter().filter(|name| !names.contains(name));
-        let is_due = state != "removing"
+        let is_due = state != StandbyState::Removing
             && !node_name.ends_with("(removed)")
             && names.iter().any(|it| !excluded.contains(it));
         if let Some(name) = kept.find(is_ours).filter(|_| is_due).cloned() {

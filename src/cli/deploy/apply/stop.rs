@@ -3,9 +3,10 @@
 use super::hooks;
 use crate::cli::client::{Client, Payload, services};
 use crate::cli::context::Context;
+use crate::cli::deploy::cluster;
 use crate::cli::deploy::removal::Removal;
 use crate::cli::deploy::spec::dependencies;
-use crate::cli::deploy::wait::{replicas, wait_until_stopped};
+use crate::cli::deploy::wait::wait_until_stopped;
 use crate::cli::error::CliError;
 use crate::model::engine::service::Service;
 
@@ -83,8 +84,8 @@ pub(crate) fn stop_containers(
     service: &Service,
     seconds: u64,
 ) -> Result<(), CliError> {
-    let (mut tasks, _) = replicas::fetch_tasks(client, project)?;
-    tasks.retain(|task| task.service_id == service.id && replicas::is_running(task));
+    let mut tasks = cluster::tasks(client, project)?;
+    tasks.retain(|task| task.service_id == service.id && task.verdict.has_process());
     concurrently(tasks.len(), &|index| {
         let path = format!("/containers/{}/stop?t={seconds}", tasks[index].id);
         match client.stream("POST", &path, Payload::None) {

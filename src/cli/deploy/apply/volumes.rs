@@ -17,6 +17,7 @@ use crate::cli::error::{CliError, plain};
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList, VolumeList};
 use crate::model::local_data::{parse_volume_name, path_volume_name};
+use crate::model::node::NodeState;
 
 /// How long to wait for a node to delete the stopped containers, and then to report the removals.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -130,7 +131,7 @@ fn remove_selection(
     };
     let has_prefix = |name: &str| name.starts_with(&format!("{project}_"));
     let (mut reached, mut deleted, mut errors) = (Vec::new(), Vec::new(), Vec::new());
-    for node in cluster.nodes.iter().filter(|node| node.status.state != "down") {
+    for node in cluster.nodes.iter().filter(|node| node.status.state != NodeState::Down) {
         let (client, host) = (ctx.client.on_node(&node.id), &node.description.hostname);
         // The managers' list has no labels, and may lack a new volume.
         let Ok(VolumeList { volumes, .. }) = client.get("/volumes") else { continue };

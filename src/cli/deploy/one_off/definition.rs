@@ -9,13 +9,12 @@ use crate::cli::deploy::spec::{SLOT, container, is_unnamed};
 use crate::cli::error::{CliError, plain};
 use crate::compose::load::STANDARD_INPUT;
 use crate::compose::stack::{LABEL_NAMESPACE, Service, Stack};
-use crate::model::compose_labels::{
-    AUTO_REMOVE, DEPENDS_ON, ONE_OFF, POST_START, PRE_STOP, is_compose,
-};
+use crate::model::compose_labels::{DEPENDS_ON, POST_START, PRE_STOP};
 use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
 use crate::model::engine::task::Task;
 use crate::model::host_path::may_hold_data;
+use crate::model::kind::ServiceKind;
 use crate::model::volume::LABEL_PINNED;
 
 /// The service's name in a document that was made from flags.
@@ -57,10 +56,8 @@ pub(crate) fn mark_binds_local(client: &Client, service: &mut Service) {
 
 /// Turns a service into a job with one task. With `auto_remove`, the leader removes it afterwards.
 pub(crate) fn make_one_off(spec: &mut ServiceSpec, auto_remove: bool) {
-    container(spec).labels.insert(ONE_OFF.to_owned(), "True".to_owned());
-    spec.labels.insert(ONE_OFF.to_owned(), "True".to_owned());
+    spec.mark_one_off(auto_remove);
     spec.labels.retain(|key, _| ![DEPENDS_ON, POST_START, PRE_STOP].contains(&key.as_str()));
-    spec.labels.extend(auto_remove.then(|| (AUTO_REMOVE.to_owned(), "true".to_owned())));
     let once = ReplicatedJob { max_concurrent: Some(1), total_completions: Some(1) };
     spec.mode = ServiceMode { replicated_job: Some(once), ..ServiceMode::default() };
     (spec.update_config, spec.rollback_config) = (None, None);
@@ -69,8 +66,10 @@ pub(crate) fn make_one_off(spec: &mut ServiceSpec, auto_remove: bool) {
 /// Gives the job the volumes of the service's first replica. As in Compose, unnamed ones are new.
 pub(crate) fn share_volumes(job: &mut Service, replica: Option<&Task>) {
     let (name, mode) = (job.spec.name.clone(), &job.spec.mode);
-    let shares_one =
-        replica.iter().flat_map(|it| &it.spec.container_spec).any(|it| is_compose(&it.labels));
+    let shares_one = replica
+        .iter()
+        .flat_map(|it| &it.spec.container_spec)
+        .any(|it| ServiceKind::of(&it.labels).is_compose());
     let has_copies = mode.replicated_job.is_none()
         && mode.replicated.iter().all(|it| it.replicas > Some(1) && !shares_one);
     let mut node = None;

@@ -6,14 +6,12 @@ use std::time::{Duration, Instant};
 
 use super::cluster;
 use super::spec::{image_of, stack_of};
-use super::wait::progress::describe;
-use super::wait::replicas::{container_id, exit_code};
-use super::wait::snapshot::{has_ended, is_running};
 use super::wait::wait_until_stopped;
 use crate::cli::args::container::Attach;
 use crate::cli::attach::{self, signals};
 use crate::cli::context::{Context, Destination};
 use crate::cli::error::{CliError, ignore_not_found, plain, report};
+use crate::cli::tasks::describe;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::{LocalTasks, Task};
 use crate::model::engine::volume::BindClaim;
@@ -96,7 +94,7 @@ fn has_exited_with(ctx: &Context, service: &Service, status: u8) -> bool {
     while start.elapsed() < EXIT_REPORT_TIMEOUT {
         let tasks: Vec<Task> =
             cluster::list(&ctx.client, "/tasks", project_of(service)).unwrap_or_default();
-        if tasks.iter().any(|it| it.service_id == service.id && exit_code(it) == Some(status)) {
+        if tasks.iter().any(|it| it.service_id == service.id && it.exit_code() == Some(status)) {
             return true;
         }
         std::thread::sleep(POLL_INTERVAL_MIN);
@@ -127,19 +125,21 @@ pub(crate) fn wait_for_start(
         if is_interrupted() {
             return Err(CliError::Status(signals::INTERRUPTED));
         }
-        let mut tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(service))?;
+        let mut tasks = cluster::tasks(&ctx.client, project_of(service))?;
         tasks.retain(|task| {
             task.service_id == service.id && earlier.iter().all(|it| it.id != task.id)
         });
-        if let Some(task) = tasks.iter().find(|it| is_running(it) || exit_code(it).is_some()) {
-            return Ok(container_id(task).clone());
+        if let Some(task) =
+            tasks.iter().find(|it| it.verdict.has_process() || it.exit_code().is_some())
+        {
+            return Ok(task.container_id().clone());
         }
-        let troubled = tasks.iter().find(|it| has_ended(it) || !it.status.err.is_empty());
+        let troubled = tasks.iter().find(|it| it.has_ended() || !it.status.err.is_empty());
         stuck_since = (troubled.is_some() || tasks.is_empty())
             .then(|| stuck_since.unwrap_or_else(Instant::now));
         let is_stuck = stuck_since.is_some_and(|it| it.elapsed() >= PENDING_TIMEOUT);
         match troubled {
-            Some(task) if has_ended(task) || is_stuck => {
+            Some(task) if task.has_ended() || is_stuck => {
                 return Err(fail(
                     plain(describe(task, service)),
                     start_failure_status(&task.status.err).unwrap_or(session.failure_status),

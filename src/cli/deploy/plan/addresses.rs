@@ -4,18 +4,17 @@
 //! its data, its node and its standbys. The rollout then starts them.
 
 use super::networks::has_host;
-use super::order::is_idle;
 use super::services::ServicePlan;
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::removal::Removal;
 use crate::cli::deploy::spec::{self, stack_of};
-use crate::cli::deploy::wait::snapshot::has_ended;
+use crate::cli::deploy::wait::is_idle;
+use crate::cli::tasks::ObservedTask;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack};
-use crate::model::compose_labels::is_one_off;
 use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::task::Task;
 use crate::model::service::{LABEL_DETACHED, LABEL_RESERVED_ADDRESSES};
+use crate::model::task::TaskState;
 
 /// What a deploy does to free subnets and addresses.
 #[derive(Default)]
@@ -106,8 +105,9 @@ impl AddressPlanner<'_> {
     fn holds(&self, service: &Service, key: &str) -> bool {
         let tasks = self.cluster.tasks.iter().filter(|it| it.service_id == service.id);
         // A replaced task on a lost node never reports its end.
-        let tasks =
-            tasks.filter(|it| !has_ended(it) && matches!(&*it.desired_state, "ready" | "running"));
+        let tasks = tasks.filter(|it| {
+            !it.has_ended() && matches!(it.desired_state, TaskState::Ready | TaskState::Running)
+        });
         let mut attachments = tasks.flat_map(|it| &it.networks_attachments);
         let is_key = |address: &String| address.split('/').next() == Some(key);
         service.spec.task_template.networks.iter().any(|it| it.target == key)
@@ -122,7 +122,7 @@ impl AddressPlanner<'_> {
             return Err(", which is outside the project: remove or detach that service first");
         } else if !self.may_recreate {
             return Err(": run 'skep compose up -d' without --no-recreate");
-        } else if is_one_off(&spec.labels) && !is_idle(service, &self.cluster.tasks) {
+        } else if spec.kind().is_one_off() && !is_idle(service, &self.cluster.tasks) {
             return Err(", a one-off task that still runs: wait for its exit, or stop it");
         } else if service.is_held() && !is_selected {
             return Err(", which is held since the cluster was recovered: select it too");
@@ -179,7 +179,7 @@ fn need_addresses<'a>(
 
 impl AddressPlan {
     /// Plans the start of the services that run now, and that the deploy would leave stopped.
-    fn add_unselected(&self, planned: &mut Vec<ServicePlan>, tasks: &[Task]) {
+    fn add_unselected(&self, planned: &mut Vec<ServicePlan>, tasks: &[ObservedTask]) {
         let selected = planned.len();
         for Reattachment { current, attached, .. } in &self.services {
             if !is_idle(current, tasks) && planned.iter().all(|it| it.name() != attached.name) {

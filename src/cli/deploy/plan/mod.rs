@@ -22,7 +22,7 @@ use super::load;
 use super::options::DeployOptions;
 use super::removal::Removal;
 use super::spec::{image_of, network_mode, stack_of};
-use super::wait::snapshot::{Snapshot, has_ended};
+use super::wait::snapshot::Snapshot;
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::context::Context;
@@ -30,11 +30,12 @@ use crate::cli::credentials::registry_auth;
 use crate::cli::error::CliError;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Defaults, Stack};
-use crate::model::compose_labels::{self, is_one_off};
+use crate::model::compose_labels;
 use crate::model::engine::deploy::{DeployContext, DeployPlan};
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::service::sharing::SERVICE_PREFIX;
+use crate::model::verdict::Verdict;
 
 /// The changes of one deploy, in the order in which they are applied.
 #[derive(Default)]
@@ -276,8 +277,8 @@ fn keep_job_unnamed(service: &mut ServicePlan) {
 /// the one-off tasks that have ended.
 fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>, Vec<Removal>) {
     let is_orphan = |Service { id, spec, .. }: &Service| {
-        let is_running = || cluster.tasks.iter().any(|it| it.service_id == *id && !has_ended(it));
-        let is_exempt = (is_one_off(&spec.labels) && is_running())
+        let is_running = || cluster.tasks.iter().any(|it| it.service_id == *id && !it.has_ended());
+        let is_exempt = (spec.kind().is_one_off() && is_running())
             || (stack.defaults == Defaults::Compose && stack.inactive.contains(&spec.name));
         stack_of(&spec.labels) == Some(&stack.name)
             && stack.services.iter().all(|it| it.spec.name != spec.name)
@@ -285,7 +286,7 @@ fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>,
     };
     let orphans = cluster.services.iter().filter(|it| is_orphan(it));
     let removals = orphans.clone().filter(|_| prune).map(Removal::of_service).collect();
-    (orphans.filter(|it| !is_one_off(&it.spec.labels)).cloned().collect(), removals)
+    (orphans.filter(|it| !it.spec.kind().is_one_off()).cloned().collect(), removals)
 }
 
 /// Plans a removal and a creation in place of an update that is not possible.
@@ -296,7 +297,7 @@ fn replace(
 ) -> Option<Removal> {
     let old = service.current.take_if(|it| needs_replacement(&it.spec, &service.desired.spec))?;
     let mut tasks = cluster.tasks.iter().filter(|it| it.service_id == old.id);
-    if tasks.any(|it| matches!(it.status.state.as_str(), "starting" | "running")) {
+    if tasks.any(|it| it.verdict.has_process() || it.verdict == Verdict::Lost) {
         let message = "the service still runs, and must be created again because it becomes a job or \
                        stops being one: wait for its exit, or use 'skep compose stop'";
         service.desired.origin.error(diagnostics, message);
@@ -360,8 +361,8 @@ fn remove_skipped(
 /// The warning for a `stack deploy` that changes services of a file or a project for Compose.
 fn defaults_warning(of_file: Option<String>, services: &[ServicePlan]) -> Option<String> {
     let is_switched = |service: &ServicePlan| {
-        let has_label = |spec: &ServiceSpec| spec.labels.contains_key(compose_labels::PROJECT);
-        service.current.iter().any(|it| has_label(&it.spec)) && !has_label(&service.desired.spec)
+        service.current.iter().any(|it| it.spec.kind().is_compose())
+            && !service.desired.spec.kind().is_compose()
     };
     let switch = "the stack was deployed with 'compose up', and now restarts with the defaults of \
                   'stack deploy': see 'skep help compose'";

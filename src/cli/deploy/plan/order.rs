@@ -5,13 +5,12 @@ use std::net::IpAddr;
 use super::services::ServicePlan;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::client::Client;
-use crate::cli::deploy::wait::snapshot::has_ended;
+use crate::cli::deploy::wait::is_idle;
 use crate::cli::error::CliError;
+use crate::cli::tasks;
 use crate::compose::diagnostic::Diagnostics;
-use crate::model::compose_labels::is_compose;
 use crate::model::container::LEVEL;
 use crate::model::engine::service::{PortConfig, Service};
-use crate::model::engine::task::Task;
 use crate::model::service::sharing::SERVICE_PREFIX;
 
 /// Leaves out the services whose ports are free, because they are stopped or exited.
@@ -23,20 +22,16 @@ pub(crate) fn port_holders<'a>(
 ) -> Result<Vec<&'a Service>, CliError> {
     let changed = planned.iter().filter(|it| it.needs_write());
     let mut endpoints = changed.flat_map(|it| &it.desired.spec.endpoint_spec);
-    let tasks: Vec<Task> =
-        if endpoints.any(|it| !it.ports.is_empty()) { client.get("/tasks")? } else { Vec::new() };
+    let tasks = if endpoints.any(|it| !it.ports.is_empty()) {
+        tasks::fetch(client, &<_>::default())?
+    } else {
+        Vec::new()
+    };
     Ok(existing
         .iter()
         .copied()
         .filter(|it| feature_level < LEVEL || !is_idle(it, &tasks))
         .collect())
-}
-
-/// Whether the service is stopped, or has containers from Compose and all of them have exited.
-pub(crate) fn is_idle(Service { id, spec, .. }: &Service, tasks: &[Task]) -> bool {
-    let mut tasks = tasks.iter().filter(|it| it.service_id == *id).peekable();
-    let has_exited = tasks.peek().is_some() && tasks.all(has_ended);
-    spec.stopped || (has_exited && is_compose(&spec.labels) && spec.schedule.is_empty())
 }
 
 /// Reports published ports that are taken. If a service of the stack gives up a port that another

@@ -11,10 +11,10 @@ use crate::cli::deploy::spec::{container, network_mode, stack_of};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{CONTAINER_PREFIX, Service as Wanted, Stack};
 use crate::compose::translate::share_network;
-use crate::model::compose_labels::AWAIT_CLIENT;
 use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::stream::DETAIL_SERVICE;
+use crate::model::kind::StartMode;
 use crate::model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
 
 /// The service label of an owner that another project has joined. The owner stays shareable without
@@ -54,7 +54,7 @@ pub(crate) fn resolve(
                     let mut update = ServicePlan { current: Some(owner.clone()), ..<_>::default() };
                     update.desired.spec = owner.spec.clone();
                     // No client attaches to the restarted container.
-                    update.desired.spec.labels.remove(AWAIT_CLIENT);
+                    StartMode::AwaitClient.set(&mut update.desired.spec.labels, None);
                     share(&mut update.desired.spec);
                     updates.push(update);
                 }

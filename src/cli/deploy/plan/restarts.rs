@@ -8,6 +8,7 @@ use crate::cli::deploy::spec::container;
 use crate::cli::deploy::wait::snapshot::{Outage, Snapshot};
 use crate::compose::stack::Defaults;
 use crate::model::compose_labels::{POST_START, mark_recreated};
+use crate::model::service::UpdateState;
 
 /// The service label with a checksum of the dependencies that have `restart: true`. It makes the
 /// restart due until the service is written, even if the deploy is interrupted.
@@ -56,7 +57,8 @@ pub(crate) fn add(
         let is_requested = old.zip(new).is_some_and(|(old, new)| old != new)
             || service.has_new_files
             || options.restarted.contains(&spec.name);
-        let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
+        let is_paused =
+            current.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
         let keeps_tasks = spec.task_template == current.spec.task_template;
         let is_down = match snapshot.outage(current).filter(|_| !options.no_start) {
             Some(Outage::Exited) if defaults == Defaults::Swarm => {

@@ -19,7 +19,7 @@ use crate::cli::deploy::spec::{container, image_of, stack_of};
 use crate::cli::error::CliError;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Dependency, Service as Wanted};
-use crate::model::compose_labels::{RECREATED, is_compose, is_one_off};
+use crate::model::compose_labels::RECREATED;
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::error_code::ErrorCode;
@@ -101,7 +101,7 @@ pub(crate) fn needs_replacement(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let changes = |a: &ServiceSpec, b: &ServiceSpec| {
         a.mode.replicated.is_some() && b.mode.replicated_job.is_some()
     };
-    is_compose(&new.labels) && (changes(old, new) || changes(new, old))
+    new.kind().is_compose() && (changes(old, new) || changes(new, old))
 }
 
 /// Plans the services of one deploy.
@@ -128,7 +128,7 @@ impl Planner<'_> {
         check_feature_level(&ctx.client, &desired.spec)?;
         let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
-            if is_one_off(&current.spec.labels) {
+            if current.spec.kind().is_one_off() {
                 let message = format!("the one-off task {} already exists", current.spec.name);
                 return Err(CliError::Coded(ErrorCode::AlreadyExists.error(message)));
             }

@@ -49,7 +49,7 @@ fn cluster_access(spec: &ServiceSpec) -> Option<ApiAccess> {
     let is_mounted = |access: &ApiAccess| {
         mounts(spec).iter().any(|it| ApiAccess::from_source(&it.source) == Some(*access))
     };
-    let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
+    let is_global = spec.mode.is_global();
     ApiAccess::ALL.into_iter().find(is_mounted).filter(|_| view == VIEW_CLUSTER && !is_global)
 }
 

@@ -6,15 +6,15 @@ use crate::cli::deploy::spec::{image_of, stack_of};
 use crate::cli::error::CliError;
 use crate::cli::images::copy_pin;
 use crate::compose::stack::{LABEL_IMAGE, ResolveImage, Service as Wanted};
-use crate::model::compose_labels::{SERVICE, is_compose, is_one_off};
+use crate::model::compose_labels::SERVICE;
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
-use crate::model::update_labels::{DISABLED, FAILED_IMAGE, PREFIX};
+use crate::model::update_labels::UpdateLabels;
 
 /// Whether a service of the same project has failed with the image of `spec`.
 pub(crate) fn has_failed_image(spec: &ServiceSpec, services: &[Service]) -> bool {
-    services.iter().map(|service| &service.spec.labels).any(|labels| {
-        stack_of(labels) == stack_of(&spec.labels)
-            && labels.get(FAILED_IMAGE).is_some_and(|image| image == image_of(spec))
+    services.iter().map(|service| &service.spec).any(|other| {
+        stack_of(&other.labels) == stack_of(&spec.labels)
+            && other.update_labels().failed_image.as_deref() == Some(image_of(spec))
     })
 }
 
@@ -26,12 +26,13 @@ pub(crate) fn keep(
     cluster: &Cluster,
     check: Check<'_>,
 ) -> Result<ServiceCheck, CliError> {
-    if !is_compose(&desired.spec.labels) {
+    if !desired.spec.kind().is_compose() {
         return Ok(pinned);
     }
+    let mut state = UpdateLabels::default();
     // The job of `compose run` follows the service from which it is derived.
     let is_origin = |Service { spec, .. }: &&Service| {
-        !is_one_off(&spec.labels)
+        !spec.kind().is_one_off()
             && stack_of(&spec.labels) == stack_of(&desired.spec.labels)
             && spec.labels.get(SERVICE) == desired.spec.labels.get(SERVICE)
     };
@@ -52,15 +53,10 @@ pub(crate) fn keep(
             ));
         }
         if current.name == desired.spec.name && image_of(current) == image_of(&pinned.spec) {
-            let state = current
-                .labels
-                .iter()
-                .filter(|(key, _)| key.starts_with(PREFIX) && *key != DISABLED);
-            pinned.spec.labels.extend(state.map(|(key, value)| (key.clone(), value.clone())));
+            state = current.update_labels();
         }
     }
-    if desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built {
-        pinned.spec.labels.insert(DISABLED.to_owned(), "true".to_owned());
-    }
+    state.is_disabled = desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built;
+    UpdateLabels::edit(&mut pinned.spec.labels, |it| *it = state);
     Ok(pinned)
 }

@@ -6,13 +6,15 @@ pub(crate) mod snapshot;
 
 use std::time::Duration;
 
-use self::snapshot::has_ended;
 use super::cluster;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
+use crate::cli::tasks::ObservedTask;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
+use crate::model::node::NodeState;
+use crate::model::task::TaskState;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,14 +32,14 @@ pub(crate) fn wait_until_stopped(
         let mut started: Vec<Service> = cluster::list(&ctx.client, "/services", stack)?;
         started.retain(|service| is_removed(&service.id) && !service.spec.stopped);
         let stays = |task: &Task| {
-            task.desired_state != "shutdown"
+            task.desired_state != TaskState::Shutdown
                 && started.iter().any(|service| service.id == task.service_id)
         };
         let live = tasks
             .iter()
-            .filter(|task| is_removed(&task.service_id) && !has_ended(task) && !stays(task));
+            .filter(|task| is_removed(&task.service_id) && !task.has_ended() && !stays(task));
         let mut busy = nodes.iter().filter(|node| live.clone().any(|it| it.node_id == node.id));
-        if busy.clone().all(|node| node.status.state == "down") {
+        if busy.clone().all(|node| node.status.state == NodeState::Down) {
             for Service { spec, .. } in &started {
                 ctx.print_error(&format!(
                     "WARNING: another command has started service {} meanwhile, so it keeps running",
@@ -53,4 +55,11 @@ pub(crate) fn wait_until_stopped(
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Whether the service is stopped, or has containers from Compose and all of them have exited.
+pub(crate) fn is_idle(Service { id, spec, .. }: &Service, tasks: &[ObservedTask]) -> bool {
+    let mut tasks = tasks.iter().filter(|it| it.service_id == *id).peekable();
+    let has_exited = tasks.peek().is_some() && tasks.all(|it| it.has_ended());
+    spec.stopped || (has_exited && spec.kind().is_compose() && spec.schedule.is_empty())
 }

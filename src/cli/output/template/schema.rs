@@ -80,7 +80,7 @@ fn describe(value: &mut dyn Reflect, go_type: Option<&str>, rows: &mut Vec<Row>)
         Shape::List => "[]",
         Shape::Map => "{}",
         Shape::Bool(_) => "truth",
-        Shape::String(_) => go_type.unwrap_or("text"),
+        Shape::String(_) | Shape::Enum(_) => go_type.unwrap_or("text"),
         _ => go_type.unwrap_or("number"),
     };
     let item = value.child(0, "").map(|item| describe(item, go_type, rows));

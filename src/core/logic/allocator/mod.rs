@@ -19,7 +19,6 @@ use super::store::Store;
 use super::worker::EPHEMERAL_PORTS;
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NetworkId, ServiceId};
-use crate::model::compose_labels::is_compose;
 use crate::model::container;
 use crate::model::network::{GWBRIDGE, Network};
 use crate::model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec};
@@ -124,7 +123,7 @@ fn releases_ports(store: &Store) -> bool {
 fn is_idle(store: &Store, service: &Service) -> bool {
     let (spec, tasks) = (&service.spec, || store.tasks_of_service(service.id));
     let has_exited = || {
-        is_compose(&spec.labels)
+        spec.kind().is_compose()
             && spec.schedule.is_none()
             && tasks().any(|it| !it.is_outdated(service))
             && tasks().all(|it| it.status.state.is_terminal() && it.desired > TaskState::Running)

@@ -131,9 +131,11 @@ impl ClusterEvents {
             };
             let event = node_event("update", node).with_change("state", old.as_str(), new.as_str());
             events.push(match node.manager {
-                Some(_) => {
-                    event.with_change("reachability", old.reachability(), new.reachability())
-                }
+                Some(_) => event.with_change(
+                    "reachability",
+                    old.reachability().as_str(),
+                    new.reachability().as_str(),
+                ),
                 None => event,
             });
         }

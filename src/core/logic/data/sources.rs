@@ -4,8 +4,8 @@
 use crate::base::id::{NodeId, TaskId};
 use crate::logic::orchestrator::status;
 use crate::logic::template::{self, Context};
-use crate::model::compose_labels::is_compose;
 use crate::model::host_path::is_configuration_file;
+use crate::model::kind::ServiceKind;
 use crate::model::local_data::DataLabels;
 use crate::model::node::NodeDescription;
 use crate::model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
@@ -226,7 +226,7 @@ impl NamedMount<'_> {
         };
         let is_per_node = actions().any(|action| action.starts_with(".Node."));
         match (replicas > 1 && !self.is_per_slot(), is_per_node) {
-            (true, false) if is_compose(self.container_labels) => Scope::Service,
+            (true, false) if ServiceKind::of(self.container_labels).is_compose() => Scope::Service,
             (true, _) => Scope::Replicas,
             (false, true) => Scope::SlotOnNode,
             (false, false) => Scope::Slot,

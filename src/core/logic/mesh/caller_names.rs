@@ -101,7 +101,7 @@ fn own_names(local: &LocalTask, services: &Services) -> DnsNames {
     let mut names = DnsNames::default();
     for (own, _) in &local.attached {
         let is_itself =
-            |it: &Backend| it.task == local.advertised_id && local.task.is_from_compose();
+            |it: &Backend| it.task == local.advertised_id && local.task.kind().is_compose();
         if let Some(service) = services.get(&(own.network, local.task.service))
             && service.backends.iter().all(is_itself)
         {

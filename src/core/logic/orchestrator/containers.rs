@@ -7,8 +7,8 @@ use super::transaction::Transaction;
 use super::{ServiceState, WakeTime};
 use crate::base::id::TaskId;
 use crate::base::time::Span;
-use crate::model::compose_labels::{AUTO_REMOVE, CREATE_ONLY, is_compose};
 use crate::model::container::{ContainerStanding, LEVEL, ReplicaCommand};
+use crate::model::kind::StartMode;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
 
@@ -52,7 +52,7 @@ pub(super) fn choose(tx: &Transaction<'_>, slot: &[TaskId], task: &Task) -> Opti
 pub(super) fn is_sole_replica(tx: &Transaction<'_>, task: &Task) -> bool {
     let service = tx.service();
     let has_vip = |network| service.vips.iter().any(|it| it.network == network);
-    task.is_from_compose()
+    task.kind().is_compose()
         && service.spec.has_one_slot()
         && service.spec.schedule.is_none()
         && !service.vips.is_empty()
@@ -64,7 +64,7 @@ pub(super) fn is_sole_replica(tx: &Transaction<'_>, task: &Task) -> bool {
 
 /// Marks the containers that a slot has left on other nodes, which cannot know that themselves.
 pub(super) fn mark_moved(tx: &mut Transaction<'_>) {
-    if !(is_compose(&tx.service().spec.labels) && has_level(tx)) {
+    if !(tx.service().spec.kind().is_compose() && has_level(tx)) {
         return;
     }
     for slot in tx.slots().occupied.values() {
@@ -91,7 +91,7 @@ pub(super) fn finish_creation(tx: &mut Transaction<'_>) {
     let has_ended =
         |it: &Task| it.only_creates() && it.status.state.is_terminal() && !it.is_outdated(service);
     if !service.spec.stopped
-        && service.spec.labels.contains_key(CREATE_ONLY)
+        && StartMode::CreateOnly.last(&service.spec.labels).is_some()
         && tx.tasks_of(service.id).into_iter().filter_map(|id| tx.task(id)).any(has_ended)
     {
         tx.service_mut().spec.stopped = true;
@@ -106,7 +106,7 @@ pub(super) fn is_due_for_removal(
 ) -> bool {
     let service = tx.service();
     let tasks = || tx.store.tasks_of_service(service.id);
-    let has_ended = service.spec.labels.contains_key(AUTO_REMOVE)
+    let has_ended = service.spec.removes_itself()
         && tasks().next().is_some()
         && tasks().all(|it| it.status.state.is_terminal());
     let has_status = has_ended && tasks().any(|it| it.has_used_container());

@@ -13,7 +13,6 @@ use super::{global, nodes, restart};
 use crate::base::collections::BTreeSet;
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Wall};
-use crate::model::compose_labels::is_compose;
 use crate::model::service::{JobStatus, Mode, RestartCondition, Service};
 use crate::model::task::{Task, TaskState};
 
@@ -62,7 +61,7 @@ pub(super) fn reconcile_replicated(tx: &mut Transaction<'_>, max_concurrent: u64
         let is_interrupted = |last: &Task| {
             last.status.state == TaskState::Shutdown
                 && was_stopped(tx, ids)
-                && !is_compose(&tx.service().spec.labels)
+                && !tx.service().spec.kind().is_compose()
         };
         if current_run_tasks(tx, ids).next_back().is_none_or(is_interrupted) {
             continue;

@@ -19,7 +19,6 @@ use super::{ServiceState, WakeTime, handover, jobs, reaper, update};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::data::exclusive_volume;
-use crate::model::compose_labels::is_compose;
 use crate::model::service::{RestartCondition, RestartPolicy, Service};
 use crate::model::task::{Task, TaskState};
 
@@ -48,7 +47,7 @@ pub(crate) const BACKOFF_MAX: Span = Span::from_secs(300);
 /// must complete, except under Compose or with a schedule: those must not run twice.
 pub(super) fn may_reschedule(service: &Service) -> bool {
     (service.spec.mode.is_job()
-        && !is_compose(&service.spec.labels)
+        && !service.spec.kind().is_compose()
         && service.spec.schedule.is_none())
         || match service.spec.task.restart.condition {
             RestartCondition::None => false,
@@ -248,7 +247,7 @@ pub(crate) fn is_early_exit(task: &Task, state: TaskState, ran: Option<Span>) ->
 fn has_default_pace(task: &Task) -> bool {
     let policy = &task.spec.restart;
     let default = RestartPolicy::default().delay;
-    let default = if task.is_from_compose() { RestartPolicy::COMPOSE_DELAY } else { default };
+    let default = if task.kind().is_compose() { RestartPolicy::COMPOSE_DELAY } else { default };
     policy.delay == default && policy.max_attempts == 0
 }
 

@@ -163,7 +163,7 @@ fn wanted_images(
         data.iter().any(|name| catalog.record(name).claim_of(service).is_some())
     });
     for Service { spec, .. } in services {
-        if !spec.task.container.options.await_attach {
+        if !spec.kind().is_one_off() {
             images.insert(spec.name.to_string(), spec.task.container.image.clone());
         }
         if let Some(request) = spec.labels.get(POINT_REQUEST) {

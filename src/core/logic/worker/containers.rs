@@ -75,7 +75,7 @@ impl Container {
         };
         let is_hidden_by = |it: &Self| it.task.shares_slot(&self.task) && rank(it) > rank(self);
         self.pid.is_some()
-            || !self.task.is_from_compose()
+            || !self.task.kind().is_compose()
             || !(self.task.is_removed_container()
                 || self.task.standing == ContainerStanding::Moved
                 || all.iter().any(is_hidden_by))

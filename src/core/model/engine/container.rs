@@ -2,6 +2,7 @@
 
 use super::container_spec::{DeviceMapping, HealthConfig, Mount, Ulimit};
 use super::image::GraphDriver;
+use super::state::RunState;
 use super::{Empty, Labels, engine};
 use crate::base::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ engine! {
             created: i64,
             ports: Vec<SummaryPort>,
             labels: Labels,
-            state: String,
+            state: RunState,
             status: String,
             host_config: SummaryHostConfig,
             network_settings: SummaryNetworks,
@@ -82,7 +83,7 @@ engine! {
     /// A container's state.
     ContainerState {
         always {
-            status: String,
+            status: RunState,
             running: bool,
             paused: bool,
             restarting: bool,

@@ -25,6 +25,7 @@ pub fn read<'de, D: Deserializer<'de>>(value: &mut dyn Reflect, from: D) -> Resu
         Shape::I64(value) => *value = i64::deserialize(from)?,
         Shape::F64(value) => *value = f64::deserialize(from)?,
         Shape::String(value) => *value = String::deserialize(from)?,
+        Shape::Enum(value) => value.set(&String::deserialize(from)?),
         Shape::Ignored(value) => *value = IgnoredAny::deserialize(from)?,
         Shape::Option => UnlessNull(Child::new(value, 0)).deserialize(from)?,
         Shape::List => from.deserialize_seq(ListVisitor(value))?,

@@ -24,6 +24,7 @@ pub mod restore;
 mod security_opt;
 pub mod service;
 pub mod standby;
+pub mod state;
 pub mod stats;
 pub mod stream;
 pub mod swarm;

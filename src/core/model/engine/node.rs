@@ -1,8 +1,10 @@
 //! Nodes as the Engine API shows them.
 
+use super::state::Reachability;
 use super::swarm::TlsInfo;
 use super::task::{Platform, Resources};
 use super::{Labels, Version, engine};
+use crate::model::node::NodeState;
 
 engine! {
     /// A node of the cluster.
@@ -54,11 +56,14 @@ engine! {
 
     /// A node's state and address.
     NodeStatus {
-        omit { state: String, message: String, addr: String }
+        always { state: NodeState }
+        omit { message: String, addr: String }
     }
 
     /// A manager's Raft status.
     ManagerStatus {
-        omit { leader: bool, reachability: String, addr: String }
+        omit { leader: bool }
+        always { reachability: Reachability }
+        omit { addr: String }
     }
 }

@@ -16,12 +16,70 @@ pub trait Reflect {
     }
 }
 
+/// An enum that the API shows by the names of its variants.
+pub trait Named: std::fmt::Debug {
+    /// An unknown name, as from a later release, gives the default variant.
+    fn set(&mut self, name: &str);
+}
+
+/// Declares an enum with the API's name for each variant.
+#[macro_export]
+macro_rules! named_enum {
+    ($(
+        $(#[$meta:meta])*
+        $name:ident { $($(#[$attribute:meta])* $variant:ident = $text:literal),* $(,)? }
+    )*) => { $(
+        $(#[$meta])*
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(serde::Serialize, serde::Deserialize)]
+        pub enum $name {
+            $($(#[$attribute])* #[serde(rename = $text)] $variant),*
+        }
+
+        impl $name {
+            /// The name in the API.
+            #[must_use]
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $text),* }
+            }
+
+            #[must_use]
+            pub fn from_name(name: &str) -> Option<Self> {
+                [$(Self::$variant),*].into_iter().find(|it| it.as_str() == name)
+            }
+        }
+
+        const _: () = {
+            use $crate::model::engine::reflect::{Named, Reflect, Shape};
+
+            impl std::fmt::Display for $name {
+                fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                    f.pad(self.as_str())
+                }
+            }
+
+            impl Named for $name {
+                fn set(&mut self, name: &str) {
+                    *self = Self::from_name(name).unwrap_or_default();
+                }
+            }
+
+            impl Reflect for $name {
+                fn reset(&mut self) -> Shape<'_> {
+                    Shape::Enum(self)
+                }
+            }
+        };
+    )* };
+}
+
 macro_rules! shapes {
     ($($variant:ident($scalar:ty)),*) => {
         /// A scalar, or the kind of a value that has children.
         #[derive(Debug)]
         pub enum Shape<'a> {
             $($variant(&'a mut $scalar),)*
+            Enum(&'a mut dyn Named),
             Option,
             List,
             Map,

@@ -2,6 +2,7 @@
 
 use super::task::{NetworkAttachmentConfig, TaskSpec};
 use super::{Empty, Labels, Version, engine};
+use crate::model::service::UpdateState;
 
 engine! {
     /// A service and its status.
@@ -116,8 +117,8 @@ engine! {
 
     /// The progress of an update.
     UpdateStatus {
+        always { state: UpdateState }
         omit {
-            state: String,
             started_at: Option<String> as time,
             completed_at: Option<String> as time,
             message: String,
@@ -173,6 +174,21 @@ engine! {
             #[serde(serialize_with = "super::null_if_empty")]
             warnings: Vec<String>,
         }
+    }
+}
+
+impl ServiceMode {
+    /// Whether it has one task for each node.
+    #[must_use]
+    pub const fn is_global(&self) -> bool {
+        self.global.is_some() || self.global_job.is_some()
+    }
+
+    /// The number of replicas or completions, unless it is global.
+    #[must_use]
+    pub fn count(&self) -> Option<u64> {
+        let total = self.replicated_job.as_ref().and_then(|it| it.total_completions);
+        self.replicated.as_ref().and_then(|it| it.replicas).or(total)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Standby copies as the API shows them. Durations are in nanoseconds.
 
 use super::engine;
+use super::state::StandbyState;
 use crate::base::time::Span;
 use crate::model::standby::Settings;
 
@@ -16,9 +17,7 @@ engine! {
             holder_name: String,
             node_id: String = "NodeID",
             node_name: String,
-            /// `incomplete`, `current`, `behind`, `promoting`, `reversing`, `restoring` or
-            /// `removing`.
-            state: String,
+            state: StandbyState,
             settings: StandbySettings,
         }
         omit {
@@ -116,9 +115,9 @@ impl Standby {
     /// Why the user has to look at it.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let state = match self.state.as_str() {
-            "behind" => "the copy is behind",
-            "incomplete" | "reversing" => "the first copy is not complete",
+        let state = match self.state {
+            StandbyState::Behind => "the copy is behind",
+            StandbyState::Incomplete | StandbyState::Reversing => "the first copy is not complete",
             _ => "",
         };
         let separator = if state.is_empty() || self.problem.is_empty() { "" } else { ": " };

@@ -1,9 +1,9 @@
 //! Engine API types for host and version information.
 
+use super::state::Membership;
 use super::swarm::Swarm;
 use super::task::GenericResource;
 use super::{Labels, engine};
-
 use crate::base::collections::BTreeMap;
 
 engine! {
@@ -137,7 +137,7 @@ engine! {
         always {
             node_id: String = "NodeID",
             node_addr: String,
-            local_node_state: String,
+            local_node_state: Membership,
             control_available: bool,
             error: String,
             remote_managers: Vec<Peer>,

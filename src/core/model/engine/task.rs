@@ -5,6 +5,7 @@ use super::network::Network;
 use super::service::PortConfig;
 use super::{Driver, Labels, Version, engine};
 use crate::base::units::human_size_3;
+use crate::model::task::TaskState;
 
 engine! {
     /// `GET /skep/tasks`: the tasks of the daemon's own node. Docker does not have it.
@@ -28,7 +29,7 @@ engine! {
         omit { name: String }
         always { labels: Labels, spec: TaskSpec, service_id: String = "ServiceID" }
         omit { slot: u64, node_id: String = "NodeID" }
-        always { status: TaskStatus, desired_state: String }
+        always { status: TaskStatus, desired_state: TaskState }
         omit {
             networks_attachments: Vec<NetworkAttachment>,
             generic_resources: Vec<GenericResource>,
@@ -40,7 +41,7 @@ engine! {
 
     /// A task's last reported status.
     TaskStatus {
-        always { timestamp: String, state: String }
+        always { timestamp: String, state: TaskState }
         omit { message: String, err: String, container_status: Option<ContainerStatus> }
         always { port_status: PortStatus }
         omit {

@@ -1,7 +1,9 @@
 //! Volumes as the Engine API shows them.
 
 use super::standby::Standby;
+use super::state::CopyNodeState;
 use super::{Labels, engine};
+use crate::model::volume_move::Phase;
 
 /// The response header with the estimated size of a volume's archive.
 pub const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
@@ -48,7 +50,7 @@ engine! {
             name: String,
             node_id: String = "NodeID",
             node_name: String,
-            node_state: String,
+            node_state: CopyNodeState,
             claimed: bool,
             services: Vec<String>,
         }
@@ -133,7 +135,7 @@ engine! {
             services: Vec<String>,
             from: String,
             to: String,
-            phase: String,
+            phase: Phase,
         }
         omit {
             bytes_done: u64,
@@ -174,7 +176,7 @@ impl ClusterVolume {
     /// The node's name for a message. A removed node may share its name with its replacement.
     #[must_use]
     pub fn node_label(&self) -> String {
-        let suffix = if self.node_state == "removed" { " (removed)" } else { "" };
+        let suffix = if self.node_state == CopyNodeState::Removed { " (removed)" } else { "" };
         format!("{}{suffix}", self.node_name)
     }
 }

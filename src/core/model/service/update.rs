@@ -62,32 +62,19 @@ pub struct UpdateStatus {
     pub message: String,
 }
 
-/// The phase of an update.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum UpdateState {
-    /// Tasks are being replaced.
-    Updating,
-    /// Stopped after a failure.
-    Paused,
-    Completed,
-    /// A rollback is in progress.
-    RollbackStarted,
-    /// The rollback stopped after a failure.
-    RollbackPaused,
-    RollbackCompleted,
-}
-
-impl UpdateState {
-    /// The name in the Engine API.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Updating => "updating",
-            Self::Paused => "paused",
-            Self::Completed => "completed",
-            Self::RollbackStarted => "rollback_started",
-            Self::RollbackPaused => "rollback_paused",
-            Self::RollbackCompleted => "rollback_completed",
-        }
+crate::named_enum! {
+    /// The phase of an update.
+    UpdateState {
+        /// Tasks are being replaced.
+        #[default]
+        Updating = "updating",
+        /// Stopped after a failure.
+        Paused = "paused",
+        Completed = "completed",
+        /// A rollback is in progress.
+        RollbackStarted = "rollback_started",
+        /// The rollback stopped after a failure.
+        RollbackPaused = "rollback_paused",
+        RollbackCompleted = "rollback_completed",
     }
 }

@@ -222,7 +222,7 @@ impl ActionRunner {
         // Held until the task record references the image and so protects it.
         let lease = self.images.lease(image.id)?;
         // The node may have had the image without this tag, which the next `up` would then pull.
-        if prepare.task.is_from_compose() {
+        if prepare.task.kind().is_compose() {
             self.tag_image(&prepare.container.image, &image);
         }
         std::fs::create_dir_all(self.data.task(task)).map_err(|err| {

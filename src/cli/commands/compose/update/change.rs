@@ -7,10 +7,9 @@ use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
 use crate::cli::deploy::spec::{container, image_of};
 use crate::cli::error::CliError;
 use crate::cli::images::copy_pin;
-use crate::cli::json;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::image::reference::{Reference, strip_digest};
-use crate::model::update_labels::{PREVIOUS_IMAGE, PREVIOUS_PLATFORMS, RESTORE_POINTS};
+use crate::model::update_labels::UpdateLabels;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -34,21 +33,17 @@ pub(super) struct Change {
 
 impl Change {
     /// Changes nothing, unless the service has an unfinished update.
-    pub(super) fn new(
-        service: &Service,
-        needs: BTreeSet<String>,
-        data: BTreeSet<String>,
-    ) -> Result<Self, CliError> {
+    pub(super) fn new(service: &Service, needs: BTreeSet<String>, data: BTreeSet<String>) -> Self {
         let (mut old, new, mut stage) =
             (service.spec.clone(), service.spec.clone(), Stage::Planned);
-        if let Some(image) = new.labels.get(PREVIOUS_IMAGE) {
-            let platforms = new.labels.get(PREVIOUS_PLATFORMS).map_or("[]", String::as_str);
-            container(&mut old).image.clone_from(image);
-            old.task_template.placement.get_or_insert_default().platforms =
-                json::decode(platforms)?;
+        if let UpdateLabels { previous_image: Some(image), previous_platforms, .. } =
+            new.update_labels()
+        {
+            container(&mut old).image = image;
+            old.task_template.placement.get_or_insert_default().platforms = previous_platforms;
             stage = Stage::Started;
         }
-        Ok(Self { id: service.id.clone(), old, new, needs, data, stage })
+        Self { id: service.id.clone(), old, new, needs, data, stage }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -62,7 +57,8 @@ impl Change {
 
     pub(super) fn may_have_migrated(&self) -> bool {
         // After a rollback that failed, only the label shows that another image has run.
-        let has_changed = self.has_new_image() || self.new.labels.contains_key(RESTORE_POINTS);
+        let has_changed =
+            self.has_new_image() || !self.new.update_labels().restore_points.is_empty();
         self.stage == Stage::Started && has_changed && !self.data.is_empty()
     }
 
@@ -83,16 +79,20 @@ impl Change {
             spec.labels.insert(LABEL_DEPENDENCIES.to_owned(), checksum.clone());
         }
         let platforms = self.old.task_template.placement.clone().unwrap_or_default().platforms;
-        let platforms = serde_json::to_string(&platforms).unwrap_or_default();
-        spec.labels.insert(PREVIOUS_PLATFORMS.to_owned(), platforms);
-        spec.labels.insert(PREVIOUS_IMAGE.to_owned(), image_of(&self.old).to_owned());
+        UpdateLabels::edit(&mut spec.labels, |it| {
+            (it.previous_image, it.previous_platforms) =
+                (Some(image_of(&self.old).to_owned()), platforms);
+        });
     }
 }
 
-pub(super) fn mark_finished(spec: &mut ServiceSpec) {
-    for label in [PREVIOUS_IMAGE, PREVIOUS_PLATFORMS, RESTORE_POINTS] {
-        spec.labels.remove(label);
-    }
+/// Changes only the service's record of its update.
+pub(super) fn edit_labels(
+    client: &Client,
+    name: &str,
+    change: &dyn Fn(&mut UpdateLabels),
+) -> Result<(), CliError> {
+    edit(client, name, &|spec| UpdateLabels::edit(&mut spec.labels, change))
 }
 
 /// Applies `modify` to the service's newest spec, and writes the result if it differs.

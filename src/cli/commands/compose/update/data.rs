@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::change::edit;
+use super::change::edit_labels;
 use super::monitor::pause;
 use crate::base::collections::BTreeSet;
 use crate::cli::args::standby::Restore;
@@ -14,12 +14,13 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::age::now_micros;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::standby::{RestorePoint, Standby};
+use crate::model::engine::state::StandbyState;
 use crate::model::engine::volume::ClusterVolumeList;
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::contains;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::restore_point::Reason;
-use crate::model::update_labels::POINT_REQUEST;
+use crate::model::update_labels::RestorePoints;
 use crate::model::volume::{argument, describe};
 
 /// Longer than the leader tries to create a restore point.
@@ -45,21 +46,22 @@ pub(super) fn written_by(spec: &ServiceSpec, all: &ClusterVolumeList) -> Vec<Str
 }
 
 /// Chooses a current standby for each of `data` that no standby excludes. It prefers those in
-/// `points`, a value of the label `RESTORE_POINTS`, even if they have fallen behind since.
+/// `points`, even if they have fallen behind since.
 pub(super) fn standbys(
     client: &Client,
     data: &BTreeSet<String>,
-    points: &str,
+    points: &RestorePoints,
 ) -> Result<Vec<Standby>, CliError> {
     let (all, mut chosen) = (crate::cli::client::standbys::fetch(client)?, Vec::<Standby>::new());
     let mut missing = Vec::new();
     for name in data {
         let covering = all.iter().filter(|standby| standby.covers(name));
         let usable = covering.clone().filter(|standby| {
-            standby.can_copy && (standby.state == "current" || time_in(points, standby).is_some())
+            standby.can_copy
+                && (standby.state == StandbyState::Current || points.contains_key(&standby.id))
         });
         let mut excluded = all.iter().flat_map(|standby| &standby.excluded);
-        let remedy = match usable.max_by_key(|standby| time_in(points, standby).is_some()) {
+        let remedy = match usable.max_by_key(|standby| points.contains_key(&standby.id)) {
             _ if chosen.iter().any(|standby| standby.covers(name)) => continue,
             Some(standby) => {
                 chosen.push(standby.clone());
@@ -77,7 +79,7 @@ pub(super) fn standbys(
     if missing.is_empty() { Ok(chosen) } else { Err(plain(missing.join("\n"))) }
 }
 
-/// Creates a restore point with all writes up to this call. Returns its item of `RESTORE_POINTS`.
+/// Creates a restore point with all writes up to this call. Returns its time.
 pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<String, CliError> {
     let names = crate::cli::output::standby::names(standby);
     ctx.print_line(&format!("Creating a restore point of {names}"))?;
@@ -90,16 +92,14 @@ pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<Strin
     let service = copies.find_map(|copy| copy.services.first()).ok_or_else(failure)?;
     let last = history(client, standby)?.last().map(|point| point.number);
     let (request, start) = (now_micros().to_string(), Instant::now());
-    edit(client, service, &|spec| {
-        drop(spec.labels.insert(POINT_REQUEST.to_owned(), request.clone()))
-    })?;
+    edit_labels(client, service, &|it| it.point_request = Some(request.clone()))?;
     let is_copied = wait_for_round(client, &standby.id, &request, start);
-    edit(client, service, &|spec| drop(spec.labels.remove(POINT_REQUEST)))?;
+    edit_labels(client, service, &|it| it.point_request = None)?;
     let points = if is_copied? { history(client, standby)? } else { Vec::new() };
     let point = points
         .iter()
         .rfind(|point| Some(point.number) > last && point.reason == Reason::Update.as_str());
-    Ok(format!("{}={},", standby.id, point.ok_or_else(failure)?.time))
+    Ok(point.ok_or_else(failure)?.time.clone())
 }
 
 fn wait_for_round(
@@ -127,11 +127,11 @@ fn wait_for_round(
 pub(super) fn plan_restore(
     client: &Client,
     standby: &Standby,
-    points: &str,
+    points: &RestorePoints,
 ) -> Result<Restore, CliError> {
     let (all, volume) = (history(client, standby)?, first_name(standby).to_owned());
     let Some(time) =
-        time_in(points, standby).filter(|time| all.iter().any(|point| point.time == *time))
+        points.get(&standby.id).filter(|time| all.iter().any(|point| point.time == **time))
     else {
         return Err(plain(format!(
             "{} has no restore point from the start of this update: 'skep volume history {}' lists \
@@ -148,10 +148,6 @@ pub(super) fn restore(request: &Restore, ctx: &mut Context) -> Result<(), CliErr
     let (time, name) = (request.at.as_deref().unwrap_or_default(), argument(&request.volume));
     ctx.print_error(&format!("Running 'skep volume restore --at {time} {name}'"))?;
     standby::history::restore(request, ctx)
-}
-
-fn time_in<'a>(points: &'a str, standby: &Standby) -> Option<&'a str> {
-    points.split(',').find_map(|item| item.strip_prefix(&standby.id)?.strip_prefix('='))
 }
 
 fn first_name(standby: &Standby) -> &str {

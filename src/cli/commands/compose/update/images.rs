@@ -6,7 +6,7 @@ use crate::cli::client::{Client, Payload, encode, nodes};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::spec::{container, image_of};
-use crate::cli::deploy::wait::snapshot::{Snapshot, has_ended};
+use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
 use crate::cli::images::{Lookup, pin};
 use crate::cli::output::pull_progress;
@@ -14,7 +14,7 @@ use crate::compose::stack::LABEL_IMAGE;
 use crate::model::engine::image::ImageInspect;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::image::reference::{has_tag, strip_digest};
-use crate::model::update_labels::DISABLED;
+use crate::model::verdict::Verdict;
 
 /// A node that is silent for this long counts as unreachable.
 pub(super) const NODE_TIMEOUT_SECS: u64 = 10;
@@ -36,7 +36,7 @@ pub(super) fn exemption(
     };
     let mut container_labels =
         service.spec.task_template.container_spec.iter().map(|it| &it.labels);
-    if labels.contains_key(DISABLED) {
+    if service.spec.update_labels().is_disabled {
         Some("its pull_policy allows no pull")
     } else if container_labels
         .any(|labels| labels.get(WATCHTOWER).is_some_and(|value| value == "false"))
@@ -120,9 +120,8 @@ fn pull_on(node: &Client, image: &str, ctx: &mut Context) -> Result<(), CliError
 }
 
 /// The IDs of the nodes on which the service with this ID runs or has completed.
-fn nodes_of<'a>(service: &str, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
-    let tasks =
-        snapshot.tasks.iter().filter(|task| task.service_id == service && !task.node_id.is_empty());
-    let tasks = tasks.filter(|task| !has_ended(task) || task.status.state == "complete");
+fn nodes_of<'a>(service: &'a str, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
+    let tasks = snapshot.tasks_of(service).filter(|task| !task.node_id.is_empty());
+    let tasks = tasks.filter(|task| !task.has_ended() || task.verdict == Verdict::Completed);
     tasks.map(|task| task.node_id.as_str()).collect()
 }

@@ -34,17 +34,17 @@ use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
-use crate::model::compose_labels::{is_compose, is_one_off};
 use crate::model::engine::service::Service;
-use crate::model::update_labels::{LEVEL, PREVIOUS_IMAGE, RESTORE_POINTS};
+use crate::model::kind::ServiceKind;
+use crate::model::update_labels::LEVEL;
 use crate::model::volume::argument;
 
 pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let _lock = lock(&project.name, ctx)?;
     let mut before = Snapshot::fetch(&ctx.client, &project.name)?;
-    before
-        .services
-        .retain(|Service { spec, .. }| is_compose(&spec.labels) && !is_one_off(&spec.labels));
+    before.services.retain(|Service { spec, .. }| {
+        matches!(spec.kind(), ServiceKind::Compose | ServiceKind::Standalone)
+    });
     before.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
     repaired::finish(args, &mut before, &mut ctx.for_progress())?;
     check_request(args, &project.name, &before.services)?;
@@ -120,7 +120,7 @@ fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(
 }
 
 fn is_unfinished(service: &Service) -> bool {
-    service.spec.labels.contains_key(PREVIOUS_IMAGE)
+    service.spec.update_labels().is_unfinished()
 }
 
 /// The commands that end an unfinished update, if there is one.
@@ -138,8 +138,9 @@ fn choices(args: &Update, project: &str, services: &[Service]) -> Option<String>
          Return to the previous images, if they can read the current data:\n  {command} update --rollback",
         names.join(", ")
     );
-    let points = services.iter().find_map(|service| service.spec.labels.get(RESTORE_POINTS));
-    if let Some(time) = points.and_then(|points| points.split(['=', ',']).nth(1)) {
+    let points =
+        services.iter().flat_map(|it| it.spec.update_labels().restore_points.into_values());
+    if let Some(time) = points.min() {
         text += &format!(
             "\nReturn to the previous images and data, and lose the writes since {time}:\n  \
              {command} update --rollback --restore-data"

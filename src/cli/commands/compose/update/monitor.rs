@@ -8,7 +8,6 @@ use nix::sys::signal::{SigSet, Signal};
 
 use super::change::Change;
 use super::images::{NODE_TIMEOUT_SECS, inspect};
-use super::plan::find;
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose::Update;
@@ -20,16 +19,19 @@ use crate::cli::deploy::apply::hooks;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::options::Goal;
 use crate::cli::deploy::spec::image_of;
-use crate::cli::deploy::wait::progress::{Progress, describe};
-use crate::cli::deploy::wait::replicas::exit_code;
-use crate::cli::deploy::wait::snapshot::{Snapshot, has_ended, is_periodic, is_running};
+use crate::cli::deploy::wait::progress::Progress;
+use crate::cli::deploy::wait::snapshot::{Snapshot, is_periodic};
 use crate::cli::error::{CliError, error_line, ignore_output_errors, plain, report};
 use crate::cli::output::log_stream::copy_frames;
+use crate::cli::tasks::{self, ObservedTask, describe};
 use crate::compose::stack::Condition;
 use crate::model::compose_labels::POST_START;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::system::Info;
 use crate::model::engine::task::Task;
+use crate::model::service::UpdateState;
+use crate::model::task::TaskState;
+use crate::model::verdict::Verdict;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -73,7 +75,7 @@ struct Watched {
     spec: ServiceSpec,
     progress: Progress,
     /// The service's tasks from before its write.
-    earlier: Vec<Task>,
+    earlier: Vec<ObservedTask>,
     /// The IDs of its running tasks, and since when they are ready.
     ready: Option<(Vec<String>, Instant)>,
     /// The IDs of its new tasks that have failed. The manager may delete them.
@@ -117,7 +119,7 @@ impl<'a> Monitor<'a> {
         self.services.push(Watched {
             spec: spec.clone(),
             progress: Progress::new(Goal::Healthy, true, None, &Snapshot::default()),
-            earlier: client.get(&filters.append_to("/tasks")?)?,
+            earlier: tasks::fetch(client, &filters)?,
             ready: None,
             failed: BTreeSet::new(),
             has_run_hooks: false,
@@ -149,7 +151,7 @@ impl<'a> Monitor<'a> {
         let mut is_done = true;
         for watched in &mut self.services {
             let name = watched.spec.name.clone();
-            let service = find(snapshot, &name).filter(|service| !service.spec.stopped);
+            let service = snapshot.service(&name).filter(|service| !service.spec.stopped);
             let service =
                 service.ok_or_else(|| plain(format!("service {name} was stopped or removed")))?;
             let ready_secs = watched.ready_secs(service, snapshot);
@@ -182,14 +184,14 @@ impl Watched {
         let is_complete = self.progress.satisfies(Condition::Completed)
             && (service.job_status.is_some()
                 || is_periodic(service)
-                || tasks(service, snapshot).all(has_ended));
+                || snapshot.tasks_of(&service.id).all(|it| it.has_ended()));
         if service.runs().is_some() || is_complete {
             return Some(u64::MAX);
         }
         let is_ready = self.progress.satisfies(Condition::Healthy)
             && service.job_status.is_none()
             && !snapshot.has_outdated(service);
-        let running = tasks(service, snapshot).filter(|task| is_running(task));
+        let running = snapshot.tasks_of(&service.id).filter(|task| task.verdict.has_process());
         let ids: Vec<String> = running.map(|task| task.id.clone()).collect();
         self.ready = match self.ready.take() {
             None => Some((ids, Instant::now())),
@@ -203,26 +205,31 @@ impl Watched {
         if image_of(&service.spec) != image_of(&self.spec) {
             return Some("it was rolled back, or another client has changed its image".to_owned());
         }
-        let newest = self.earlier.iter().max_by_key(|task| &task.created_at);
+        let newest = self.earlier.last();
         let is_server = service.job_status.is_none()
             && !is_periodic(service)
-            && (self.earlier.iter().any(is_running)
-                || newest.is_some_and(|task| task.status.state == "shutdown"));
+            && (self.earlier.iter().any(|it| it.verdict.has_process())
+                || newest.is_some_and(|task| task.verdict == Verdict::Stopped));
         let is_earlier = |task: &Task| self.earlier.iter().any(|earlier| earlier.id == task.id);
-        for task in tasks(service, snapshot) {
-            let has_failed = match task.status.state.as_str() {
+        for task in snapshot.tasks_of(&service.id) {
+            let has_failed = match task.verdict {
                 _ if is_earlier(task) => false,
-                _ if task.status.unhealthy => return Some("its health check fails".to_owned()),
-                "complete" if is_server => return Some("it has exited with status 0".to_owned()),
-                "failed" | "rejected" => {
+                Verdict::Unhealthy => return Some("its health check fails".to_owned()),
+                Verdict::Completed if is_server => {
+                    return Some("it has exited with status 0".to_owned());
+                }
+                Verdict::Failed => {
                     self.failed.insert(task.id.clone());
                     // A paused update may start no further task.
-                    let is_paused =
-                        service.update_status.iter().any(|update| update.state == "paused");
-                    exit_code(task).is_some()
+                    let is_paused = service
+                        .update_status
+                        .iter()
+                        .any(|update| update.state == UpdateState::Paused);
+                    task.exit_code().is_some()
                         || (is_paused
-                            && tasks(service, snapshot)
-                                .all(|other| is_earlier(other) || has_ended(other)))
+                            && snapshot
+                                .tasks_of(&service.id)
+                                .all(|other| is_earlier(other) || other.has_ended()))
                         || self.failed.len() >= START_FAILURES_MAX
                 }
                 _ => false,
@@ -235,18 +242,11 @@ impl Watched {
     }
 }
 
-fn tasks<'a>(service: &'a Service, snapshot: &'a Snapshot) -> impl Iterator<Item = &'a Task> {
-    snapshot.tasks.iter().filter(|task| task.service_id == service.id)
-}
-
 /// Why no image would work now: the service or a dependency lacks its node.
 pub(super) fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> Option<String> {
-    for service in change.needs.iter().filter_map(|name| find(snapshot, name)) {
-        let is_wanted = |task: &&Task| {
-            !has_ended(task) && !matches!(&*task.desired_state, "shutdown" | "remove")
-        };
-        for task in tasks(service, snapshot).filter(is_wanted) {
-            if task.status.state == "pending" && !task.status.err.is_empty() {
+    for service in change.needs.iter().filter_map(|name| snapshot.service(name)) {
+        for task in snapshot.tasks_of(&service.id).filter(|it| it.should_run() && !it.has_ended()) {
+            if task.status.state == TaskState::Pending && task.verdict != Verdict::Waiting {
                 return Some(describe(task, service));
             }
             // The leader may not have noticed yet.
@@ -267,11 +267,11 @@ pub(super) fn is_image_at_fault(
     project: &str,
     change: &Change,
 ) -> Result<bool, CliError> {
-    let all: Vec<Task> = cluster::list(client, "/tasks", project)?;
+    let all = cluster::tasks(client, project)?;
     let image = image_of(&change.new);
-    let has_tried = |task: &Task| {
+    let has_tried = |task: &ObservedTask| {
         task.service_id == change.id
-            && (is_running(task) || has_ended(task))
+            && (task.verdict.has_process() || task.has_ended())
             && task.spec.container_spec.iter().any(|container| container.image == image)
             && inspect(&client.on_node(&task.node_id), image).is_some()
     };
@@ -286,7 +286,8 @@ pub(super) fn print_log(ctx: &Context, change: &Change) -> Result<(), CliError> 
     let all: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
     let containers = all.iter().filter_map(|task| Some((task, task.spec.container_spec.as_ref()?)));
     let updated = containers.filter(|(_, container)| container.image == image_of(&change.new));
-    let last = updated.max_by_key(|(task, _)| (task.status.state == "failed", &task.created_at));
+    let last =
+        updated.max_by_key(|(task, _)| (task.status.state == TaskState::Failed, &task.created_at));
     let Some((task, container)) = last else { return Ok(()) };
     let path = format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", task.id);
     let log =

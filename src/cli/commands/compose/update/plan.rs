@@ -7,19 +7,18 @@ use crate::cli::args::compose::Update;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::deploy::plan;
-use crate::cli::deploy::plan::order::is_idle;
 use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
 use crate::cli::deploy::plan::services::{ServicePlan, checksum};
 use crate::cli::deploy::plan::update_state::has_failed_image;
 use crate::cli::deploy::select::closure;
 use crate::cli::deploy::spec::{dependencies, image_of, key_of};
+use crate::cli::deploy::wait::is_idle;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
 use crate::cli::images::copy_pin;
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::volume::ClusterVolumeList;
 use crate::model::image::reference::strip_digest;
-use crate::model::update_labels::FAILED_IMAGE;
 
 /// Each change follows those of its dependencies.
 pub(super) fn changes(
@@ -42,11 +41,11 @@ pub(super) fn changes(
         let needs = needs(before, service);
         let needed = before.services.iter().filter(|other| needs.contains(&other.spec.name));
         let data = needed.flat_map(|other| data::written_by(&other.spec, &volumes)).collect();
-        planner.add(service, Change::new(service, needs, data)?, ctx)?;
+        planner.add(service, Change::new(service, needs, data), ctx)?;
     }
     // A dry run also shows whether later updates would lack a standby.
     if args.dry_run && args.restore_data {
-        data::standbys(&ctx.client, &planner.data, "")?;
+        data::standbys(&ctx.client, &planner.data, &<_>::default())?;
     }
     Ok(planner.changes)
 }
@@ -112,7 +111,8 @@ impl Planner<'_> {
         };
         let required =
             dependencies(&service.spec).into_iter().filter(|dependency| dependency.required);
-        let mut required = required.filter_map(|dependency| find(self.before, &dependency.service));
+        let mut required =
+            required.filter_map(|dependency| self.before.service(&dependency.service));
         if is_stopped(service) {
             Some("it is stopped")
         } else if required.any(is_stopped) {
@@ -173,7 +173,8 @@ impl Planner<'_> {
             return Ok(None);
         }
         for Service { spec: other, .. } in &self.before.services {
-            if other.labels.contains_key(FAILED_IMAGE) && owner_and_tag(image_of(other)) == release
+            if other.update_labels().failed_image.is_some()
+                && owner_and_tag(image_of(other)) == release
             {
                 let mut newest = other.clone();
                 images::look_up(&mut newest, ctx)?;
@@ -197,7 +198,7 @@ impl Planner<'_> {
         }
         let mut sums = [0_u32; 2];
         for Service { spec, .. } in
-            watched.iter().filter_map(|dependency| find(self.before, &dependency.service))
+            watched.iter().filter_map(|dependency| self.before.service(&dependency.service))
         {
             let specs = changed(&spec.name).map_or([spec; 2], |other| [&other.old, &other.new]);
             for (sum, spec) in sums.iter_mut().zip(specs) {
@@ -253,14 +254,10 @@ fn check(client: &Client, spec: &ServiceSpec) -> Result<ServiceCheck, CliError> 
     client.post_json("/skep/services/check", spec)
 }
 
-pub(super) fn find<'a>(snapshot: &'a Snapshot, name: &str) -> Option<&'a Service> {
-    snapshot.services.iter().find(|service| service.spec.name == name)
-}
-
 /// The value of [`Change::needs`].
 fn needs(snapshot: &Snapshot, service: &Service) -> BTreeSet<String> {
     closure(vec![service.spec.name.clone()], &|name| {
-        let direct = find(snapshot, name).map(|service| dependencies(&service.spec));
+        let direct = snapshot.service(name).map(|service| dependencies(&service.spec));
         direct.into_iter().flatten().map(|dependency| dependency.service).collect()
     })
 }

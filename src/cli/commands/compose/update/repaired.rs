@@ -1,19 +1,20 @@
 //! Finishes an unfinished update whose services work by now, as after a repair and `up`. Otherwise a
 //! rollback of the next update would return to this one's images and data.
 
-use super::change::{edit, mark_finished};
+use super::change::edit;
 use super::is_unfinished;
 use crate::cli::args::compose::Update;
 use crate::cli::context::Context;
 use crate::cli::deploy::spec::{dependencies, image_of};
-use crate::cli::deploy::wait::snapshot::{Snapshot, has_ended};
+use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::CliError;
 use crate::cli::output::age::{now_micros, parse_micros};
+use crate::cli::tasks::ObservedTask;
 use crate::compose::stack::Condition;
 use crate::model::compose_labels::POST_START;
 use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::task::Task;
-use crate::model::update_labels::{FAILED_IMAGE, PREVIOUS_IMAGE};
+use crate::model::update_labels::UpdateLabels;
+use crate::model::verdict::Verdict;
 
 /// A service does not work while its current definition has exited within this time.
 const CRASH_WINDOW_SECS: u64 = 3600;
@@ -41,44 +42,41 @@ pub(super) fn finish(
 }
 
 fn accept(spec: &mut ServiceSpec) {
-    mark_finished(spec);
-    if has_image_of(spec, FAILED_IMAGE) {
-        spec.labels.remove(FAILED_IMAGE);
-    }
-}
-
-fn has_image_of(spec: &ServiceSpec, label: &str) -> bool {
-    spec.labels.get(label).is_some_and(|image| image == image_of(spec))
+    let image = image_of(spec).to_owned();
+    UpdateLabels::edit(&mut spec.labels, |it| {
+        it.finish();
+        it.failed_image.take_if(|failed| *failed == image);
+    });
 }
 
 /// Whether the service has run its new image for `secs`, or has completed it as a one-shot service.
 fn works(service: &Service, snapshot: &Snapshot, secs: u64) -> bool {
     let spec = &service.spec;
+    let UpdateLabels { failed_image, previous_image, .. } = spec.update_labels();
     let is_rolled_back =
-        spec.labels.contains_key(FAILED_IMAGE) && has_image_of(spec, PREVIOUS_IMAGE);
+        failed_image.is_some() && previous_image.as_deref() == Some(image_of(spec));
     // No task shows the result of a hook.
     let has_hook = spec.labels.contains_key(POST_START);
     if spec.stopped || has_hook || is_rolled_back || snapshot.has_outdated(service) {
         return false;
     }
-    let tasks = snapshot.tasks.iter().filter(|task| task.service_id == service.id);
+    let tasks = snapshot.tasks_of(&service.id);
     let mut awaited = snapshot.services.iter().flat_map(|other| dependencies(&other.spec));
     if service.job_status.is_some()
         || awaited.any(|it| it.service == spec.name && it.condition == Condition::Completed)
     {
-        let last = tasks.max_by_key(|task| parse_micros(&task.created_at));
-        return last.map_or(service.runs().is_some(), |task| task.status.state == "complete");
+        let last = tasks.last();
+        return last.map_or(service.runs().is_some(), |task| task.verdict == Verdict::Completed);
     }
-    let age = |task: &Task| {
+    let age = |task: &ObservedTask| {
         let micros = now_micros() - parse_micros(&task.status.timestamp).unwrap_or(0);
         u64::try_from(micros).unwrap_or(0) / 1_000_000
     };
-    let has_exited = |task: &Task| has_ended(task) && task.status.state != "shutdown";
+    let has_exited = |task: &ObservedTask| task.has_ended() && task.verdict != Verdict::Stopped;
     if tasks.clone().any(|task| has_exited(task) && age(task) < CRASH_WINDOW_SECS) {
         return false;
     }
-    let is_stable =
-        |task: &Task| task.status.state == "running" && !task.status.unhealthy && age(task) >= secs;
-    let mut current = tasks.filter(|task| !has_ended(task)).peekable();
+    let is_stable = |task: &ObservedTask| task.verdict == Verdict::Running && age(task) >= secs;
+    let mut current = tasks.filter(|task| !task.has_ended()).peekable();
     current.peek().is_some() && current.all(is_stable)
 }

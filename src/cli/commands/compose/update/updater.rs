@@ -3,9 +3,8 @@
 //! The services without data come first, so that their failure costs no restore. None of them
 //! depends on a service with data.
 
-use super::change::{Change, Stage, edit, mark_finished};
+use super::change::{Change, Stage, edit, edit_labels};
 use super::monitor::{self, Monitor};
-use super::plan::find;
 use super::{choices, data, images, is_unfinished};
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::INTERRUPTED;
@@ -14,22 +13,20 @@ use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::apply::hooks;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::plan::images::update_own_tag;
-use crate::cli::deploy::plan::order::is_idle;
 use crate::cli::deploy::spec::image_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::deploy::wait::wait_until_stopped;
+use crate::cli::deploy::wait::{is_idle, wait_until_stopped};
 use crate::cli::error::{CliError, plain, report};
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::standby::Standby;
-use crate::model::update_labels::{FAILED_IMAGE, RESTORE_POINTS};
+use crate::model::update_labels::{RestorePoints, UpdateLabels};
 
 pub(super) struct Updater<'a> {
     args: &'a Update,
     project: &'a str,
     before: &'a Snapshot,
     pub changes: Vec<Change>,
-    /// The value of the label [`RESTORE_POINTS`].
-    points: String,
+    points: RestorePoints,
     ctx: Context,
 }
 
@@ -42,8 +39,7 @@ impl<'a> Updater<'a> {
         changes: Vec<Change>,
         ctx: Context,
     ) -> Result<Self, CliError> {
-        let points = changes.iter().find_map(|change| change.new.labels.get(RESTORE_POINTS));
-        let points = points.cloned().unwrap_or_default();
+        let points = changes.iter().flat_map(|it| it.new.update_labels().restore_points).collect();
         let updater = Self { args, project, before, changes, points, ctx };
         if args.restore_data {
             updater.standbys(Change::has_new_image)?;
@@ -94,8 +90,9 @@ impl<'a> Updater<'a> {
     fn check_cluster(&self) -> Result<(), CliError> {
         let now = Snapshot::fetch(&self.ctx.client, self.project)?;
         for change in &self.changes {
-            let spec = |snapshot| find(snapshot, change.name()).map(|service| &service.spec);
-            let obstacle = match spec(&now) == spec(self.before) {
+            let [current, planned] =
+                [&now, self.before].map(|it| it.service(change.name()).map(|it| &it.spec));
+            let obstacle = match current == planned {
                 true => monitor::outage(&self.ctx.client, change, &now),
                 false => Some(format!("another client has changed service {}", change.name())),
             };
@@ -122,8 +119,9 @@ impl<'a> Updater<'a> {
     }
 
     fn create_points(&mut self, standbys: &[Standby]) -> Result<(), CliError> {
-        let points = standbys.iter().map(|standby| data::create_point(standby, &mut self.ctx));
-        self.points = points.collect::<Result<_, _>>()?;
+        let points =
+            standbys.iter().map(|it| Ok((it.id.clone(), data::create_point(it, &mut self.ctx)?)));
+        self.points = points.collect::<Result<_, CliError>>()?;
         Ok(())
     }
 
@@ -184,7 +182,7 @@ impl<'a> Updater<'a> {
 
     fn record_points(&self, change: &Change, spec: &mut ServiceSpec) {
         if !self.points.is_empty() && change.may_have_migrated() {
-            spec.labels.insert(RESTORE_POINTS.to_owned(), self.points.clone());
+            UpdateLabels::edit(&mut spec.labels, |it| it.restore_points.clone_from(&self.points));
         }
     }
 
@@ -208,11 +206,9 @@ impl<'a> Updater<'a> {
 
     fn finish(&self) -> Result<(), CliError> {
         for change in &self.changes {
-            edit(&self.ctx.client, change.name(), &|spec| {
-                mark_finished(spec);
-                if change.has_new_image() {
-                    spec.labels.remove(FAILED_IMAGE);
-                }
+            edit_labels(&self.ctx.client, change.name(), &|it| {
+                it.finish();
+                it.failed_image.take_if(|_| change.has_new_image());
             })?;
         }
         for change in self.changes.iter().filter(|change| change.has_new_image()) {
@@ -237,8 +233,8 @@ impl<'a> Updater<'a> {
                 || (!failed.has_new_image() && failed.needs.contains(change.name()))
             {
                 let image = image_of(&change.new);
-                edit(&self.ctx.client, change.name(), &|spec| {
-                    drop(spec.labels.insert(FAILED_IMAGE.to_owned(), image.to_owned()))
+                edit_labels(&self.ctx.client, change.name(), &|it| {
+                    it.failed_image = Some(image.to_owned())
                 })?;
                 self.ctx
                     .print_error(&format!("Later updates skip {image} unless you pass --retry."))?;
@@ -299,6 +295,8 @@ impl<'a> Updater<'a> {
         }
         result.map_err(|error| plain(format!("the rollback has failed: {error}")))?;
         let mut reverted = self.changes.iter().filter(|change| matches(change));
-        reverted.try_for_each(|change| edit(&self.ctx.client, change.name(), &mark_finished))
+        reverted.try_for_each(|change| {
+            edit_labels(&self.ctx.client, change.name(), &UpdateLabels::finish)
+        })
     }
 }

@@ -1,20 +1,17 @@
 //! Progress of a job, whose tasks each run to completion once.
 
-use super::{STATES, ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch, state_rank, task_line};
-use crate::base::collections::BTreeMap;
-use crate::cli::output::age::parse_micros;
+use super::{STEPS, ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch, task_line};
+use crate::cli::tasks::by_slot;
 use crate::cli::text::short_id;
-use crate::model::engine::task::Task;
+use crate::model::verdict::Verdict;
 
 impl Watch {
     /// Processes one poll result for a job.
     pub(super) fn step_job(&mut self, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
-        let slots = newest_tasks(snapshot);
-        let count = |predicate: fn(&Task) -> bool| {
-            slots.values().filter(|task| predicate(task)).count() as u64
-        };
-        let completed = count(is_complete);
-        let active = count(|task| state_rank(task).is_some());
+        let slots = by_slot(&snapshot.service, &snapshot.tasks);
+        let newest = slots.values().filter_map(|tasks| tasks.last().copied());
+        let completed = newest.clone().filter(|it| it.verdict == Verdict::Completed).count() as u64;
+        let active = newest.clone().filter(|it| !it.has_ended()).count();
         let job = snapshot.service.spec.mode.replicated_job.as_ref();
         let desired = match job {
             Some(job) => Some(job.total_completions.unwrap_or(1)),
@@ -30,12 +27,15 @@ impl Watch {
         self.active_line = Some(format!("active tasks: {active} out of {concurrency} tasks"));
         self.task_lines.clear();
         if desired <= TASK_LINES_MAX {
-            for (index, ((_, node), task)) in slots.iter().enumerate() {
-                let name =
-                    if job.is_some() { format!("{}/{desired}", index + 1) } else { short_id(node) };
+            for (index, task) in newest.enumerate() {
+                let name = if job.is_some() {
+                    format!("{}/{desired}", index + 1)
+                } else {
+                    short_id(&task.node_id)
+                };
                 let mut line = task_line(name, Some(task), snapshot);
-                if is_complete(task) {
-                    (line.text, line.state) = (task.status.state.clone(), Some(STATES.len() - 1));
+                if task.verdict == Verdict::Completed {
+                    (line.text, line.state) = (task.status.state.to_string(), Some(STEPS - 1));
                 }
                 self.task_lines.push(line);
             }
@@ -45,22 +45,4 @@ impl Watch {
             WaitOutcome::Converged
         })
     }
-}
-
-fn is_complete(task: &Task) -> bool {
-    task.status.state == "complete"
-}
-
-/// The newest task of each slot, or of each node where the job is global.
-fn newest_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<(u64, &str), &Task> {
-    let is_global = snapshot.service.spec.mode.global_job.is_some();
-    let mut slots: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
-    for task in &snapshot.tasks {
-        let node = if is_global { task.node_id.as_str() } else { "" };
-        let current = slots.entry((task.slot, node)).or_insert(task);
-        if parse_micros(&task.created_at) > parse_micros(&current.created_at) {
-            *current = task;
-        }
-    }
-    slots
 }

@@ -4,15 +4,17 @@
 mod job;
 mod task_errors;
 
-use self::task_errors::{TaskErrors, describe};
-use crate::base::collections::{BTreeMap, BTreeSet};
+use self::task_errors::TaskErrors;
+use crate::base::collections::BTreeMap;
 use crate::base::escape;
-use crate::cli::output::age::parse_micros;
 use crate::cli::output::{cause, task_pull};
+use crate::cli::tasks::{ObservedTask, by_slot, describe};
 use crate::cli::text::{ellipsis, short_id};
-use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::{PullStatus, Task};
+use crate::model::service::UpdateState;
+use crate::model::task::TaskState;
+use crate::model::verdict::Verdict;
 
 /// Per-task lines are shown only for services with at most this many tasks.
 const TASK_LINES_MAX: u64 = 20;
@@ -28,26 +30,15 @@ const BAR_COLUMNS: usize = 76;
 
 const BAR_WIDTH: usize = 50;
 
-/// Task states up to `running`, in order.
-const STATES: [&str; 9] = [
-    "new",
-    "allocated",
-    "pending",
-    "assigned",
-    "accepted",
-    "preparing",
-    "ready",
-    "starting",
-    "running",
-];
+/// The steps of a progress bar: the task states up to `running`, and Docker's `allocated`.
+const STEPS: usize = 9;
 
 /// The result of one poll of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServiceSnapshot {
     pub service: Service,
     /// The tasks that have the service's current spec.
-    pub tasks: Vec<Task>,
-    pub nodes: Vec<Node>,
+    pub tasks: Vec<ObservedTask>,
     /// The task whose failure paused the update or rolled it back.
     pub failed: Option<Task>,
 }
@@ -66,7 +57,7 @@ struct TaskLine {
     name: String,
     /// The task's state or error.
     text: String,
-    /// The index of the state in [`STATES`]; `None` if the text is an error or blank.
+    /// The index of the state among the [`STEPS`]; `None` if the text is an error or blank.
     state: Option<usize>,
     /// Replaces the text on a terminal.
     pull: Option<PullStatus>,
@@ -110,7 +101,7 @@ impl Watch {
     /// Processes one poll result. `now` is in milliseconds.
     pub(crate) fn step(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
         self.errors = self.task_errors.take_due(now, snapshot);
-        self.pull = task_pull::combined(&snapshot.tasks);
+        self.pull = task_pull::combined(snapshot.tasks.iter().map(|task| &**task));
         if snapshot.service.spec.stopped {
             self.overall_line = format!("Service {} is stopped", self.name);
             return Some(WaitOutcome::Converged);
@@ -120,18 +111,22 @@ impl Watch {
             return self.step_job(snapshot);
         }
         if let Some(status) = &snapshot.service.update_status {
-            match status.state.as_str() {
-                "updating" => self.saw_update = true,
-                "rollback_started" => {
+            match status.state {
+                UpdateState::Updating => self.saw_update = true,
+                UpdateState::RollbackStarted => {
                     self.saw_update = true;
                     self.is_rolling_back = true;
                     self.report_rollback(&status.message, snapshot);
                 }
-                "paused" => return Some(self.on_paused("update", &status.message, snapshot)),
-                "rollback_paused" => {
+                UpdateState::Paused => {
+                    return Some(self.on_paused("update", &status.message, snapshot));
+                }
+                UpdateState::RollbackPaused => {
                     return Some(self.on_paused("rollback", &status.message, snapshot));
                 }
-                "completed" | "rollback_completed" if self.saw_update || is_settled(snapshot) => {
+                UpdateState::Completed | UpdateState::RollbackCompleted
+                    if self.saw_update || is_settled(snapshot) =>
+                {
                     // A rollback that keeps the old tasks completes between two polls.
                     if snapshot.failed.is_some() {
                         self.report_rollback(&status.message, snapshot);
@@ -183,7 +178,7 @@ impl Watch {
         if self.rollback.is_none() && !message.is_empty() {
             self.rollback = Some(format!("rollback: {message}"));
             self.outcome_messages
-                .extend(snapshot.failed.iter().map(|task| describe(task, snapshot)));
+                .extend(snapshot.failed.iter().map(|task| describe(task, &snapshot.service)));
         }
     }
 
@@ -193,10 +188,9 @@ impl Watch {
         message: &str,
         snapshot: &ServiceSnapshot,
     ) -> WaitOutcome {
-        let with_error = snapshot.tasks.iter().filter(|task| !task.status.err.is_empty());
-        let failed =
-            snapshot.failed.as_ref().or(with_error.max_by_key(|it| parse_micros(&it.created_at)));
-        let failure = failed.map(|task| describe(task, snapshot));
+        let mut with_error = snapshot.tasks.iter().filter(|task| has_error(task));
+        let failed = snapshot.failed.as_ref().or(with_error.next_back().map(|task| &**task));
+        let failure = failed.map(|task| describe(task, &snapshot.service));
         self.errors.retain(|error| Some(error) != failure.as_ref());
         let summary = format!("service {operation} paused: {message}");
         WaitOutcome::Failed(
@@ -207,7 +201,7 @@ impl Watch {
     /// The manager completes an update without the slots that cannot be placed.
     fn on_completed(&mut self, snapshot: &ServiceSnapshot) -> WaitOutcome {
         let (running, _) = self.count_tasks(snapshot);
-        let waiting: Vec<&Task> =
+        let waiting: Vec<&ObservedTask> =
             current_tasks(snapshot).into_values().filter(|it| is_unplaced(it)).collect();
         if waiting.is_empty() {
             return self.on_converged();
@@ -216,7 +210,7 @@ impl Watch {
         self.verify_line =
             Some(format!("Service {name} updated: {running} running, {count} waiting"));
         let listed = waiting.iter().zip(0..TASK_LINES_MAX);
-        self.outcome_messages.extend(listed.map(|(task, _)| describe(task, snapshot)));
+        self.outcome_messages.extend(listed.map(|(task, _)| describe(task, &snapshot.service)));
         WaitOutcome::Converged
     }
 
@@ -241,7 +235,7 @@ impl Watch {
     fn count_tasks(&mut self, snapshot: &ServiceSnapshot) -> (u64, Option<u64>) {
         let rollback_prefix = if self.is_rolling_back { "rolling back update: " } else { "" };
         let slots = current_tasks(snapshot);
-        let running = slots.values().filter(|task| task.status.state == "running").count() as u64;
+        let running = slots.values().filter(|task| task.verdict.is_up()).count() as u64;
         let desired =
             match (&snapshot.service.spec.mode.replicated, &snapshot.service.spec.mode.global) {
                 (Some(mode), _) => Some(mode.replicas.unwrap_or(1)),
@@ -257,15 +251,13 @@ impl Watch {
         self.task_lines.clear();
         let show_tasks = desired.is_some_and(|desired| desired <= TASK_LINES_MAX);
         if snapshot.service.spec.mode.replicated.is_some() && show_tasks {
-            let by_slot: BTreeMap<u64, &Task> =
-                slots.values().map(|task| (task.slot, *task)).collect();
-            let mut tasks = by_slot.into_values();
+            let mut tasks = slots.into_values();
             for index in 1..=desired.unwrap_or(0) {
                 let line = format!("{index}/{}", desired.unwrap_or(0));
                 self.task_lines.push(task_line(line, tasks.next(), snapshot));
             }
         } else if show_tasks {
-            for (node, task) in &slots {
+            for ((_, node), task) in &slots {
                 self.task_lines.push(task_line(short_id(node), Some(task), snapshot));
             }
         }
@@ -290,9 +282,8 @@ impl Watch {
             match state {
                 None if terminal || !text.is_empty() => lines.push(format!("{name}: {text}")),
                 Some(state) if terminal && columns >= BAR_COLUMNS => {
-                    let done =
-                        if self.is_rolling_back { STATES.len() - 1 - state } else { state + 1 };
-                    let filled = done * 100 / STATES.len() / 2;
+                    let done = if self.is_rolling_back { STEPS - 1 - state } else { state + 1 };
+                    let filled = done * 100 / STEPS / 2;
                     let (filled, empty) = ("=".repeat(filled), " ".repeat(BAR_WIDTH - filled));
                     lines.push(format!("{name}: {text:9} [{filled}>{empty}]"));
                 }
@@ -313,41 +304,25 @@ impl Watch {
 
 /// The current task of each slot, or of each node for a global service: of the tasks that should
 /// run, the most advanced, then the newest. Ignores tasks on nodes that are down.
-fn current_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<String, &Task> {
-    let down: BTreeSet<&str> = snapshot
-        .nodes
-        .iter()
-        .filter(|node| node.status.state == "down")
-        .map(|node| node.id.as_str())
-        .collect();
-    let mut slots: BTreeMap<String, &Task> = BTreeMap::new();
-    for task in &snapshot.tasks {
-        let should_run = matches!(task.desired_state.as_str(), "running" | "ready" | "accepted");
-        if !should_run || down.contains(task.node_id.as_str()) {
-            continue;
-        }
-        let slot = if task.slot == 0 { task.node_id.clone() } else { task.slot.to_string() };
-        let current = slots.entry(slot).or_insert(task);
-        if (state_rank(task), parse_micros(&task.created_at))
-            > (state_rank(current), parse_micros(&current.created_at))
-        {
-            *current = task;
-        }
-    }
+fn current_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<(u64, &str), &ObservedTask> {
+    let wanted = snapshot.tasks.iter().filter(|it| it.should_run() && !it.is_node_down);
+    let slots = by_slot(&snapshot.service, wanted).into_iter();
     slots
+        .filter_map(|(slot, all)| Some((slot, all.into_iter().max_by_key(|it| state_rank(it))?)))
+        .collect()
 }
 
 /// The number of replicas that have only tasks which are shut down.
 fn exited_replicas(snapshot: &ServiceSnapshot) -> u64 {
     let mut slots = BTreeMap::new();
     for task in snapshot.tasks.iter().filter(|task| task.slot != 0) {
-        *slots.entry(task.slot).or_insert(true) &= task.desired_state == "shutdown";
+        *slots.entry(task.slot).or_insert(true) &= task.desired_state == TaskState::Shutdown;
     }
     slots.into_values().map(u64::from).sum()
 }
 
-fn is_unplaced(task: &Task) -> bool {
-    task.status.state == "pending" && !task.status.err.is_empty()
+fn is_unplaced(task: &ObservedTask) -> bool {
+    task.status.state == TaskState::Pending && !task.status.err.is_empty()
 }
 
 /// Whether some tasks cannot be placed and all others run. An update of such a service can
@@ -355,21 +330,27 @@ fn is_unplaced(task: &Task) -> bool {
 fn is_settled(snapshot: &ServiceSnapshot) -> bool {
     let slots = current_tasks(snapshot);
     slots.values().any(|task| is_unplaced(task))
-        && slots.values().all(|task| is_unplaced(task) || task.status.state == "running")
+        && slots.values().all(|task| is_unplaced(task) || task.verdict.is_up())
 }
 
 fn state_rank(task: &Task) -> Option<usize> {
-    STATES.iter().position(|state| *state == task.status.state)
+    let state = task.status.state;
+    (!task.has_ended()).then(|| state as usize + usize::from(state > TaskState::New))
+}
+
+/// The managers replace a lost task or wait for it, and `service ps` shows which.
+fn has_error(task: &ObservedTask) -> bool {
+    !task.status.err.is_empty() && task.verdict != Verdict::Lost
 }
 
 /// Renders a task's line. A task that is not running yet shows its predecessor's error.
-fn task_line(name: String, task: Option<&Task>, snapshot: &ServiceSnapshot) -> TaskLine {
+fn task_line(name: String, task: Option<&ObservedTask>, snapshot: &ServiceSnapshot) -> TaskLine {
     let Some(task) = task else {
         return TaskLine { name, text: " ".to_owned(), ..TaskLine::default() };
     };
     let pull = task.status.pull.clone();
-    let running = task.status.state == "running";
-    let error = if running { task.status.err.as_str() } else { latest_error(task, snapshot) };
+    let error =
+        if task.verdict.is_up() { task.status.err.as_str() } else { latest_error(task, snapshot) };
     if !error.is_empty() {
         let mut text = cause::lead_with_cause(error).replace('\n', " ");
         if text.chars().count() > ERROR_CHARS_MAX {
@@ -377,21 +358,15 @@ fn task_line(name: String, task: Option<&Task>, snapshot: &ServiceSnapshot) -> T
         }
         return TaskLine { name, text, state: None, pull };
     }
-    TaskLine { name, text: task.status.state.clone(), state: state_rank(task), pull }
+    TaskLine { name, text: task.status.state.to_string(), state: state_rank(task), pull }
 }
 
-fn latest_error<'a>(task: &'a Task, snapshot: &'a ServiceSnapshot) -> &'a str {
-    if !task.status.err.is_empty() {
-        return &task.status.err;
-    }
-    let is_failed_sibling = |other: &&Task| {
-        let is_same_node = if task.slot == 0 { other.node_id == task.node_id } else { true };
-        other.slot == task.slot && is_same_node && !other.status.err.is_empty()
+fn latest_error<'a>(task: &'a ObservedTask, snapshot: &'a ServiceSnapshot) -> &'a str {
+    let is_in_slot = |other: &&ObservedTask| {
+        other.slot == task.slot && (task.slot != 0 || other.node_id == task.node_id)
     };
-    let predecessors = snapshot.tasks.iter().filter(is_failed_sibling);
-    predecessors
-        .max_by_key(|task| parse_micros(&task.created_at))
-        .map_or("", |task| &task.status.err)
+    let mut slot = snapshot.tasks.iter().filter(is_in_slot).chain([task]);
+    slot.rfind(|it| has_error(it)).map_or("", |it| &it.status.err)
 }
 
 #[cfg(test)]

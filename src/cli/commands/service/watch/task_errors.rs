@@ -1,9 +1,9 @@
 //! Reports the task errors that the progress lines do not show, each one once.
 
-use super::{ServiceSnapshot, state_rank};
+use super::{ServiceSnapshot, has_error};
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::output::cause;
-use crate::model::engine::task::Task;
+use crate::cli::tasks::describe;
+use crate::model::task::TaskState;
 
 /// Distinct errors that one wait tracks. Further ones are not reported.
 const ERRORS_MAX: usize = 20;
@@ -24,41 +24,25 @@ pub(super) struct TaskErrors {
 impl TaskErrors {
     /// The errors that are due at `now`, in milliseconds.
     pub(super) fn take_due(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Vec<String> {
-        let has_ended = |task: &&Task| state_rank(task).is_none();
         let preexisting = self.preexisting.get_or_insert_with(|| {
-            let ended = snapshot.tasks.iter().filter(has_ended);
-            ended.filter(|it| it.desired_state == "shutdown").map(|it| it.id.clone()).collect()
+            let ended = snapshot.tasks.iter().filter(|it| it.has_ended());
+            ended
+                .filter(|it| it.desired_state == TaskState::Shutdown)
+                .map(|it| it.id.clone())
+                .collect()
         });
         let mut due = Vec::new();
         for task in &snapshot.tasks {
             let error = &task.status.err;
             let is_full = self.errors.len() >= ERRORS_MAX && !self.errors.contains_key(error);
-            if error.is_empty() || preexisting.contains(&task.id) || is_full {
+            if !has_error(task) || preexisting.contains(&task.id) || is_full {
                 continue;
             }
             let since = self.errors.entry(error.clone()).or_insert(Some(now));
-            if since.take_if(|since| has_ended(&task) || now >= *since + GRACE_MILLIS).is_some() {
-                due.push(describe(task, snapshot));
+            if since.take_if(|since| task.has_ended() || now >= *since + GRACE_MILLIS).is_some() {
+                due.push(describe(task, &snapshot.service));
             }
         }
         due
-    }
-}
-
-/// `task web.2 is pending: no suitable node`, or `task web.1 failed: …`.
-pub(super) fn describe(task: &Task, snapshot: &ServiceSnapshot) -> String {
-    let slot = if task.slot == 0 { task.node_id.clone() } else { task.slot.to_string() };
-    let verb = match task.status.state.as_str() {
-        "failed" => "",
-        "rejected" => "was ",
-        _ => "is ",
-    };
-    let (service, state) = (&snapshot.service.spec.name, &task.status.state);
-    let text = format!("task {service}.{slot} {verb}{state}");
-    match task.status.err.as_str() {
-        "" => text,
-        error => {
-            format!("{text}: {}", crate::base::escape::single_line(&cause::lead_with_cause(error)))
-        }
     }
 }

@@ -1,15 +1,17 @@
 //! Follows the services of a stack until they run, complete or fail.
 
-use super::snapshot::{Snapshot, has_ended, has_failed, is_periodic};
+use super::snapshot::{Snapshot, is_periodic};
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::escape;
 use crate::cli::deploy::options::Goal;
 use crate::cli::output::age::{now_micros, parse_micros};
-use crate::cli::output::{cause, schedule, task_pull};
+use crate::cli::output::{schedule, task_pull};
+use crate::cli::tasks::{ObservedTask, describe};
 use crate::compose::stack::Condition;
-use crate::model::compose_labels;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::{PullStatus, Task};
+use crate::model::engine::task::PullStatus;
+use crate::model::service::UpdateState;
+use crate::model::task::TaskState;
+use crate::model::verdict::Verdict;
 
 /// A service fails if one of its slots needs more tasks than this during a deploy.
 const ATTEMPTS_MAX: usize = 3;
@@ -73,15 +75,15 @@ impl Progress {
             .iter()
             .filter(|task| service.is_some_and(|owner| owner.id == task.service_id));
         let preexisting =
-            tasks.filter(|task| has_ended(task)).map(|task| task.id.clone()).collect();
-        let is_restarting = |tasks: &Vec<&Task>| match tasks.as_slice() {
-            [.., previous, last] if !has_ended(last) => {
-                has_failed(previous)
+            tasks.filter(|task| task.has_ended()).map(|task| task.id.clone()).collect();
+        let is_restarting = |tasks: &Vec<&ObservedTask>| match tasks.as_slice() {
+            [.., previous, last] if !last.has_ended() => {
+                previous.verdict == Verdict::Failed
                     && (!last.not_before.is_empty()
                         || parse_micros(&last.status.timestamp)
                             > Some(now_micros() - RECENT_START_MICROS))
             }
-            tasks => tasks.last().is_some_and(|it| has_failed(it)),
+            tasks => tasks.last().is_some_and(|it| it.verdict == Verdict::Failed),
         };
         let has_crashed = service
             .is_some_and(|it| !it.spec.stopped && before.slots(it).values().any(is_restarting));
@@ -106,13 +108,14 @@ impl Progress {
         }
     }
 
-    fn check_health(&mut self, service: &Service, latest: &[&Task], has_exited: bool) {
+    fn check_health(&mut self, service: &Service, latest: &[&ObservedTask], has_exited: bool) {
         let container = service.spec.task_template.container_spec.iter();
         let mut tests = container.flat_map(|it| &it.healthcheck).filter_map(|it| it.test.first());
         let has_check = tests.any(|it| it != "NONE");
         // The check may be the image's, and Compose accepts no dependency that has exited.
-        self.has_exited = has_exited && !is_periodic(service) && (has_check || is_compose(service));
-        self.is_unhealthy = latest.iter().any(|task| task.status.unhealthy);
+        self.has_exited =
+            has_exited && !is_periodic(service) && (has_check || service.spec.kind().is_compose());
+        self.is_unhealthy = latest.iter().any(|task| task.verdict == Verdict::Unhealthy);
         if self.is_unhealthy {
             self.summary.push_str(", unhealthy");
             if matches!(self.goal, Goal::Healthy | Goal::Stable) {
@@ -133,39 +136,43 @@ impl Progress {
             return;
         }
         let slots = snapshot.slots(service);
-        let latest: Vec<&Task> = slots.values().filter_map(|tasks| tasks.last().copied()).collect();
-        let count =
-            |state: &str| latest.iter().filter(|it| it.status.state == state).count() as u64;
-        let running = count("running");
+        let latest: Vec<&ObservedTask> =
+            slots.values().filter_map(|tasks| tasks.last().copied()).collect();
+        let count = |matches: fn(Verdict) -> bool| {
+            latest.iter().filter(|it| matches(it.verdict)).count() as u64
+        };
+        let running = count(Verdict::is_up);
         let is_job = service.job_status.is_some();
         let policy = service.spec.task_template.restart_policy.as_ref();
         let may_exit =
             is_job || is_periodic(service) || policy.is_some_and(|it| it.condition != "any");
-        let has_exited = |tasks: &&Vec<&Task>| {
-            let last_run = tasks.iter().rfind(|it| has_ended(it) || it.status.state == "running");
-            may_exit && last_run.is_some_and(|task| task.status.state == "complete")
+        let has_exited = |tasks: &&Vec<&ObservedTask>| {
+            let last_run = tasks.iter().rfind(|it| it.has_ended() || it.verdict.is_up());
+            may_exit && last_run.is_some_and(|task| task.verdict == Verdict::Completed)
         };
         let done = slots.values().filter(has_exited).count() as u64;
         let desired = snapshot.desired_tasks(service, &latest);
         self.completed = done >= desired;
         self.ready = running + done >= desired;
-        let has_started = running + done + count("starting") >= desired;
+        let has_started = done + count(Verdict::has_process) >= desired;
         // A program may fail between two polls.
         self.started |= has_started
-            || (is_compose(service)
+            || (service.spec.kind().is_compose()
                 && desired == 1
-                && slots
-                    .values()
-                    .flatten()
-                    .any(|it| it.status.state == "failed" && !self.preexisting.contains(&it.id)));
+                && slots.values().flatten().any(|it| {
+                    it.status.state == TaskState::Failed && !self.preexisting.contains(&it.id)
+                }));
         self.summary = match (is_job, done) {
             (true, _) => format!("{done}/{desired} complete"),
             (false, 0) => format!("{running}/{desired} running"),
             (false, _) => format!("{running}/{desired} running, {done} exited"),
         };
         self.check_health(service, &latest, done > 0 && !is_job);
-        self.pull = task_pull::combined(latest.iter().copied());
-        let waiting = slots.values().find(|slot| slot.last().is_some_and(|task| !is_settled(task)));
+        self.pull = task_pull::combined(latest.iter().map(|task| &***task));
+        let waiting = slots.values().find(|slot| {
+            slot.last()
+                .is_some_and(|task| !task.verdict.is_up() && task.verdict != Verdict::Completed)
+        });
         if let Some(tasks) = waiting.filter(|_| !self.ready) {
             self.describe_waiting_slot(tasks, service);
         }
@@ -188,24 +195,27 @@ impl Progress {
         self.update_convergence(now, service);
     }
 
-    fn describe_waiting_slot(&mut self, tasks: &[&Task], service: &Service) {
+    fn describe_waiting_slot(&mut self, tasks: &[&ObservedTask], service: &Service) {
         let failed = tasks.iter().rfind(|task| !task.status.err.is_empty());
         let failed = failed.filter(|task| !self.preexisting.contains(&task.id));
         self.summary.push_str(&match (failed, tasks.last()) {
             (Some(task), _) => format!(", {}", describe(task, service)),
-            (None, task) => format!(", {}", task.map_or("", |task| &task.status.state)),
+            (None, task) => format!(", {}", task.map_or("", |task| task.status.state.as_str())),
         });
     }
 
     fn update_convergence(&mut self, now: u64, service: &Service) {
-        let update = service.update_status.as_ref().map_or("", |status| &status.state);
+        let update = service.update_status.as_ref().map(|status| status.state);
         let up_for = self.ready_since.as_ref().map(|it| now - it.0);
         if self.goal == Goal::Stable {
             // The manager has already monitored the tasks of a completed update.
-            let is_verified = update == "completed" || (!self.is_written && now == 0);
+            let is_verified =
+                update == Some(UpdateState::Completed) || (!self.is_written && now == 0);
             let is_stable = up_for >= Some(if is_verified { 0 } else { STABLE_MILLIS });
             self.converged |= self.completed
-                || (service.job_status.is_none() && is_stable && update != "updating");
+                || (service.job_status.is_none()
+                    && is_stable
+                    && update != Some(UpdateState::Updating));
             return;
         }
         let needed = match (self.has_crashed, self.is_written) {
@@ -213,7 +223,7 @@ impl Progress {
             (false, true) => STARTED_MILLIS,
             (false, false) => 0,
         };
-        let may_roll_back = update == "updating"
+        let may_roll_back = update == Some(UpdateState::Updating)
             && service.spec.update_config.iter().any(|it| it.failure_action == "rollback");
         let must_complete = service.job_status.is_some();
         self.converged =
@@ -222,15 +232,15 @@ impl Progress {
 
     pub(crate) fn update_failure(&self, service: &Service) -> Option<String> {
         let status = service.update_status.as_ref()?;
-        let is_rollback = self.is_written && status.state.starts_with("rollback");
-        (status.state == "paused" || is_rollback).then(|| status.message.clone())
+        let is_rollback = self.is_written && status.state >= UpdateState::RollbackStarted;
+        (status.state == UpdateState::Paused || is_rollback).then(|| status.message.clone())
     }
 
     fn slot_failure(
         &mut self,
         now: u64,
         (slot, node): (u64, &str),
-        tasks: &[&Task],
+        tasks: &[&ObservedTask],
         service: &Service,
     ) -> Option<String> {
         let attempts = self.attempts.entry((slot, node.to_owned())).or_default();
@@ -244,27 +254,25 @@ impl Progress {
         };
         // With Compose's short restart delay, a program that waits for its database fails more
         // often, so time counts instead of attempts.
-        let (is_looping, count) = match is_compose(service) {
+        let (is_looping, count) = match service.spec.kind().is_compose() {
             true => {
-                let is_down =
-                    !matches!(latest.status.state.as_str(), "starting" | "running" | "complete")
-                        && latest.status.pull.is_none();
+                let is_down = !latest.verdict.has_started() && latest.status.pull.is_none();
                 let count = attempts.len().saturating_sub(1);
                 (is_down && now - since >= PENDING_TIMEOUT_MILLIS, count)
             }
             false => (attempts.len() > ATTEMPTS_MAX, ATTEMPTS_MAX),
         };
-        if is_looping && !has_ended(latest) && !latest.status.err.is_empty() {
+        if is_looping && !latest.has_ended() && !latest.status.err.is_empty() {
             return Some(describe(latest, service));
         }
         if is_looping {
-            let failed = tasks.iter().rfind(|task| has_failed(task));
+            let failed = tasks.iter().rfind(|task| task.verdict == Verdict::Failed);
             let cause = failed.map_or("a task exited".to_owned(), |task| describe(task, service));
             return Some(format!("{cause} ({count} attempts)"));
         }
-        let limit = match (has_failed(latest), latest.status.err.is_empty()) {
+        let limit = match (latest.verdict == Verdict::Failed, latest.status.err.is_empty()) {
             (true, _) => REPLACEMENT_TIMEOUT_MILLIS,
-            (false, false) if !has_ended(latest) => PENDING_TIMEOUT_MILLIS,
+            (false, false) if !latest.has_ended() => PENDING_TIMEOUT_MILLIS,
             (false, _) if is_interrupted_job(latest, service) => REPLACEMENT_TIMEOUT_MILLIS,
             (false, _) => return None,
         };
@@ -282,29 +290,11 @@ fn explain_missing_tasks(service: &Service, snapshot: &Snapshot) -> Option<Strin
     outdated.find(|task| !task.status.err.is_empty()).map(|task| describe(task, service))
 }
 
-fn is_compose(service: &Service) -> bool {
-    compose_labels::is_compose(&service.spec.labels)
-}
-
 /// Whether a stop, a drain or the removal of its node has ended a job that is not rescheduled.
-fn is_interrupted_job(task: &Task, service: &Service) -> bool {
-    is_compose(service)
+fn is_interrupted_job(task: &ObservedTask, service: &Service) -> bool {
+    service.spec.kind().is_compose()
         && service.spec.mode.replicated_job.is_some()
-        && matches!(task.status.state.as_str(), "shutdown" | "orphaned")
-}
-
-fn is_settled(task: &Task) -> bool {
-    matches!(task.status.state.as_str(), "running" | "complete")
-}
-
-/// For example `task web.1 failed: exit status 1`.
-pub(crate) fn describe(task: &Task, service: &Service) -> String {
-    let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.slot) };
-    let state = &task.status.state;
-    let verb = if state == "failed" { "" } else { "is " };
-    let error = cause::lead_with_cause(&task.status.err);
-    let colon = if error.is_empty() { "" } else { ": " };
-    format!("task {}{slot} {verb}{state}{colon}{}", service.spec.name, escape::single_line(&error))
+        && task.verdict == Verdict::Stopped
 }
 
 #[cfg(test)]

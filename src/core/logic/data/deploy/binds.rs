@@ -46,7 +46,7 @@ impl Planner<'_> {
             statuses.len() > 1 && statuses.iter().all(|it| it.has_content)
         };
         let needs_node = || match source.mount.read_only {
-            true => service.is_compose() && (is_listed || !is_everywhere()),
+            true => service.kind().is_compose() && (is_listed || !is_everywhere()),
             false => service.new.has_one_copy(),
         };
         is_data

@@ -9,7 +9,9 @@ use crate::model::volume::{LABEL_PINNED, describe, is_bind, is_node_local};
 
 impl Planner<'_> {
     pub(super) fn check_changes(&self, service: &Planned<'_>) {
-        if service.new.spec().mode.is_job() && service.new.count().is_some() && service.is_compose()
+        if service.new.spec().mode.is_job()
+            && service.new.count().is_some()
+            && service.kind().is_compose()
         {
             self.check_job(service);
         }

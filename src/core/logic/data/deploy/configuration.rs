@@ -34,7 +34,7 @@ impl Planner<'_> {
         let has_version =
             || (self.inspect)(name, true).get(&self.local).is_some_and(|it| it.version.is_some());
         !is_in_use
-            && !service.is_standalone()
+            && !service.kind().is_standalone()
             && service.is_relative(name)
             && self.has_content(name, self.local)
             && self.is_configuration(name)

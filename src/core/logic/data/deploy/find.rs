@@ -74,7 +74,7 @@ impl Planner<'_> {
     fn node_of_user(&self, service: &Planned<'_>, path: &str) -> Option<NodeId> {
         // `stack deploy` runs readers and replicas also on nodes that lack the files.
         let may_have_files = |node: &NodeId| {
-            !service.is_compose()
+            !service.kind().is_compose()
                 || self.status(path, *node).is_none_or(|it| it.has_content)
                 || self.nodes_with_content(path).is_empty()
         };
@@ -108,7 +108,9 @@ impl Planner<'_> {
             nodes.retain(|node| !self.catalog.record(name).is_released(*node));
         }
         // The user expects the output of `compose run -v ./dump:…` on this node.
-        let is_run = |it: &Planned<'_>| it.is_one_off() || (it.is_standalone() && nodes.is_empty());
+        let is_run = |it: &Planned<'_>| {
+            it.kind().is_one_off() || (it.kind().is_standalone() && nodes.is_empty())
+        };
         let is_output = is_run(service) && service.is_relative(name) && service.admits(self.local);
         if is_output && self.services.iter().all(|it| is_run(it) || !it.new.mounts(name)) {
             return vec![self.local];
@@ -165,7 +167,9 @@ impl Planner<'_> {
             // Generations do not order copies from another cluster, imported ones, or those of replicas.
             let chooses = match service.old.as_ref().filter(|old| old.mounts(name)) {
                 Some(old) => {
-                    !old.has_one_copy() && service.is_compose() && !service.context.is_skipped
+                    !old.has_one_copy()
+                        && service.kind().is_compose()
+                        && !service.context.is_skipped
                 }
                 None => {
                     service.new.sources().iter().any(|it| it.name == *name && !it.mount.read_only)

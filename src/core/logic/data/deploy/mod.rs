@@ -91,7 +91,7 @@ impl<'a> Planner<'a> {
             self.report_placement(&placement);
         }
         // A skipped service is checked too: another one could create its misspelt volume.
-        for service in self.services.iter().filter(|it| !it.is_one_off()) {
+        for service in self.services.iter().filter(|it| !it.kind().is_one_off()) {
             self.check_changes(service);
             self.check_mounts(service);
             self.check_writers(service);

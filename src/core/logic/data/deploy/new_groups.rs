@@ -32,14 +32,16 @@ impl Placement<'_> {
         let is_new = self.members.iter().all(|it| it.old.is_none() && it.runs_on_one_node());
         let has_bind = self.found.iter().any(|it| is_bind(&it.name));
         self.found.iter().any(|it| it.service.is_relative(&it.name))
-            || self.members[0].is_standalone()
-            || (self.members[0].is_compose()
+            || self.members[0].kind().is_standalone()
+            || (self.members[0].kind().is_compose()
                 && (has_bind || (is_new && self.members.iter().any(refers))))
     }
 
     fn has_new_volumes(&self) -> bool {
         let is_new = |data: &Found<'_>| data.service.old.iter().all(|old| !old.mounts(&data.name));
-        self.members[0].is_compose() && !self.found.is_empty() && self.found.iter().all(is_new)
+        self.members[0].kind().is_compose()
+            && !self.found.is_empty()
+            && self.found.iter().all(is_new)
     }
 }
 

@@ -179,7 +179,7 @@ impl Planner<'_> {
         });
         let [(moved, from), (other, to)] = pair;
         let is_pinned = moved.service.old.as_ref().and_then(super::pins::of).is_some();
-        let archive = (moved.service.is_standalone() && !is_bind(&moved.name)).then(|| {
+        let archive = (moved.service.kind().is_standalone() && !is_bind(&moved.name)).then(|| {
             format!(
                 ". To back the volume up where it is, run 'skep volume export {0} -o {0}.tar'; \
                  'skep volume import' restores it",
@@ -298,7 +298,7 @@ impl Planner<'_> {
         let hosts =
             Vec::from_iter(nodes.iter().map(|node| self.catalog.node_name(*node))).join(" or ");
         let text = match (data.join(", "), nodes) {
-            _ if service.context.is_skipped || service.is_one_off() => return None,
+            _ if service.context.is_skipped || service.kind().is_one_off() => return None,
             (data, [_, ..]) if data.is_empty() && service.old.is_none() => {
                 format!("starts on {hosts}")
             }

@@ -9,8 +9,8 @@ use crate::base::id::{NodeId, ServiceId};
 use crate::logic::data::group::{Member, all_slots};
 use crate::logic::data::{Catalog, NamedMount, image_volumes, named_mounts, sample_task};
 use crate::logic::scheduler::meets_constraints;
-use crate::model::compose_labels::{STANDALONE, is_compose, is_one_off};
 use crate::model::engine::deploy::{MountContext, ServiceDataPlan};
+use crate::model::kind::ServiceKind;
 use crate::model::local_data::DataLabels;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
@@ -68,7 +68,7 @@ impl<'a> Definition<'a> {
 
     /// Whether all tasks use one copy of each volume. Under `compose up`, replicas do.
     pub(super) fn has_one_copy(&self) -> bool {
-        self.is_single() || (self.count().is_some() && is_compose(&self.spec().labels))
+        self.is_single() || (self.count().is_some() && self.spec().kind().is_compose())
     }
 
     /// A volume with `o=bind` appears under its path first, and then under its name.
@@ -218,17 +218,8 @@ impl<'a> Planned<'a> {
         self.context.relative_paths.iter().any(|it| clean_path(it) == path)
     }
 
-    pub(super) fn is_compose(&self) -> bool {
-        is_compose(&self.new.spec().labels)
-    }
-
-    pub(super) fn is_one_off(&self) -> bool {
-        is_one_off(&self.new.spec().labels)
-    }
-
-    /// Whether it is the container of `skep run`.
-    pub(super) fn is_standalone(&self) -> bool {
-        self.new.spec().labels.contains_key(STANDALONE)
+    pub(super) fn kind(&self) -> ServiceKind {
+        self.new.spec().kind()
     }
 
     /// Refuses the deploy. Only the first cause is reported, because it often explains the others.

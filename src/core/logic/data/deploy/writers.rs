@@ -29,7 +29,7 @@ impl Planner<'_> {
         for other in self.catalog.store.services().filter(|it| starts && runs(&it.spec)) {
             let mut ours = self.services.iter().flat_map(|it| &it.old).chain(&self.orphans);
             // An upgrade with `run` often keeps the old container, stopped.
-            let is_spare = service.is_standalone() && other.spec.stopped;
+            let is_spare = service.kind().is_standalone() && other.spec.stopped;
             if !is_spare
                 && has_same_image(spec, &other.spec)
                 && ours.all(|it| it.service.id != other.id)
@@ -181,7 +181,7 @@ impl Planner<'_> {
                 [&container.command, &container.args],
             )
         });
-        if service.is_standalone()
+        if service.kind().is_standalone()
             || (new.0 != running.0 && new.1 != running.1)
             || !(is_private(&name) || taken.is_empty())
         {

@@ -122,7 +122,7 @@ fn the_old_bind_keeps_its_name_until_its_node_has_responded() {
             Action::OnStandby(NodeAction::ReuseFiles { written: 1 })
         );
         let record = leader.swarm.standby();
-        assert_eq!((record.state(), record.error.contains("no space")), (state, refusal.is_some()));
+        assert_eq!((record.state().as_str(), record.error.contains("no space")), (state, refusal.is_some()));
         assert!(leader.renames_bind());
     }
 }

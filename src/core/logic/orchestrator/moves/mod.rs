@@ -33,7 +33,7 @@ pub(super) fn stop_tasks(tx: &mut Transaction<'_>) {
         stopped.into_iter().for_each(|id| tx.set_desired(*id, TaskState::Shutdown));
         let has_successor = ids.iter().any(|id| tx.task(*id).is_some_and(Task::is_active));
         let spec = &tx.service().spec;
-        if !has_successor && !spec.mode.is_global() && !spec.task.container.options.await_attach {
+        if !has_successor && !spec.mode.is_global() && !spec.kind().is_one_off() {
             tx.create(*key, TaskState::Ready, Span::ZERO);
         }
     }
