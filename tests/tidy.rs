@@ -41,12 +41,24 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 /// Directories of `src/` with their modules. Each module may use only those after it, so they form
 /// no import cycle.
-const LAYERS: &[(&str, &[&str])] =
-    &[("daemon", DAEMON_LAYERS), ("cli", CLI_LAYERS), ("api/convert", CONVERT_LAYERS)];
+const LAYERS: &[(&str, &[&str])] = &[
+    ("daemon", DAEMON_LAYERS),
+    ("cli", CLI_LAYERS),
+    ("cli/deploy", DEPLOY_LAYERS),
+    ("cli/deploy/plan", PLAN_LAYERS),
+    ("cli/deploy/apply", APPLY_LAYERS),
+    ("cli/commands/compose", COMPOSE_LAYERS),
+    ("api/convert", CONVERT_LAYERS),
+];
 
 const CLI_LAYERS: &[&str] = &[
     "tests",
     "commands",
+    "deploy",
+    "attach",
+    "images",
+    "tasks",
+    "export_stream",
     "local_only",
     "node_warnings",
     "credentials",
@@ -63,6 +75,49 @@ const CLI_LAYERS: &[&str] = &[
     "text",
     "error",
     "defaults",
+];
+
+const DEPLOY_LAYERS: &[&str] = &[
+    "one_off", "apply", "plan", "build", "wait", "deployed", "removal", "select", "load",
+    "cluster", "spec", "options",
+];
+
+const PLAN_LAYERS: &[&str] = &[
+    "addresses",
+    "restarts",
+    "socket",
+    "data",
+    "order",
+    "owners",
+    "resources",
+    "services",
+    "update_state",
+    "images",
+    "networks",
+    "payloads",
+];
+
+const APPLY_LAYERS: &[&str] =
+    &["addresses", "rollout", "stop", "volumes", "standbys", "project_files", "files", "hooks"];
+
+const COMPOSE_LAYERS: &[&str] = &[
+    "up",
+    "run",
+    "update",
+    "attached",
+    "job",
+    "container",
+    "down",
+    "lifecycle",
+    "remove",
+    "build",
+    "pull",
+    "config",
+    "checkout",
+    "inspect",
+    "list",
+    "logs",
+    "follower",
 ];
 
 const CONVERT_LAYERS: &[&str] = &[

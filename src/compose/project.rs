@@ -58,6 +58,10 @@ pub struct Project {
     pub files: Vec<PathBuf>,
     /// The services that are in no active profile.
     pub inactive: BTreeMap<String, Node>,
+    /// The active services that the command does not select (`load/reduce.rs`). They are not checked.
+    pub skipped: BTreeSet<String>,
+    /// The env, label, secret and config files that the command does not need.
+    pub unread_files: Vec<PathBuf>,
 }
 
 /// Whether a variable such as `COMPOSE_REMOVE_ORPHANS` is true.
@@ -65,30 +69,58 @@ pub(crate) fn is_enabled(environment: &BTreeMap<String, String>, name: &str) -> 
     environment.get(name).is_some_and(|it| it == "1" || it.eq_ignore_ascii_case("true"))
 }
 
-/// The services `keys` with their dependencies, or all services if `keys` is empty.
-pub(crate) fn needed_services(root: &Node, keys: &[String]) -> BTreeSet<String> {
-    let all = root.entries_at("services").map(|it| it.0).filter(|_| keys.is_empty());
-    let mut pending: Vec<&str> = keys.iter().map(String::as_str).chain(all).collect();
-    let mut needed = BTreeSet::new();
-    while let Some(key) = pending.pop() {
-        if needed.insert(key.to_owned())
-            && let Some(service) = root.get("services").and_then(|it| it.get(key))
-        {
-            pending.extend(service.entries_at("depends_on").map(|it| it.0));
+/// The top-level keys whose entries services refer to, with the name of one entry.
+pub(super) const SECTIONS: [(&str, &str); 5] = [
+    ("networks", "network"),
+    ("volumes", "volume"),
+    ("secrets", "secret"),
+    ("configs", "config"),
+    ("models", "model"),
+];
+
+/// The names of the entries of `section` that `service` uses, with the nodes that name them.
+pub(super) fn references<'a>(service: &'a Node, section: &str) -> Vec<(&'a str, &'a Node)> {
+    let build = service.get("build").map_or(&[][..], |build| build.items_at(section));
+    let mounts = service.items_at(section).iter().chain(build);
+    let mounts = mounts.filter(|mount| matches!(mount.str_at("type"), None | Some("volume")));
+    let sources = mounts.filter_map(|mount| Some((mount.str_at("source")?, mount.get("source")?)));
+    sources.chain(service.entries_at(section)).collect()
+}
+
+/// `names`, and all that they lead to through `next`.
+pub(crate) fn closure(
+    mut names: Vec<String>,
+    next: &dyn Fn(&str) -> Vec<String>,
+) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    while let Some(name) = names.pop() {
+        if found.insert(name.clone()) {
+            names.extend(next(&name));
         }
     }
-    needed
+    found
 }
 
 impl Project {
-    /// Removes the secrets and configs of the services that `keys` do not need.
-    pub(crate) fn drop_unneeded_files(&mut self, keys: &[String]) {
-        let needed = needed_services(&self.root, keys);
-        let services = self.root.get_mut("services").and_then(Node::map_mut).into_iter().flatten();
-        for (_, service) in services.filter(|it| !needed.contains(it.0)) {
-            service.remove("secrets");
-            service.remove("configs");
+    /// The skipped services, and the definitions that only they use.
+    pub(super) fn unneeded(&self) -> Vec<&Node> {
+        let (skipped, selected): (Vec<_>, Vec<_>) =
+            self.root.entries_at("services").partition(|it| self.skipped.contains(it.0));
+        let mut nodes = skipped;
+        for (section, _) in SECTIONS {
+            let used = selected.iter().flat_map(|it| references(it.1, section)).map(|it| it.0);
+            let used: BTreeSet<&str> = used.collect();
+            nodes.extend(self.root.entries_at(section).filter(|it| !used.contains(it.0)));
         }
+        nodes.into_iter().map(|it| it.1).collect()
+    }
+
+    /// Removes the skipped services, and the definitions that only they use.
+    pub(crate) fn remove_skipped(&mut self) {
+        for key in std::mem::take(&mut self.skipped) {
+            self.root.visit_mut(&["services"], &mut |services| drop(services.remove(&key)));
+        }
+        super::load::remove_unused(&mut self.root);
     }
 
     /// Makes the paths of binds, build contexts, secrets and configs absolute.

@@ -27,7 +27,7 @@ pub enum Defaults {
     Compose,
 }
 
-/// A stack. It contains only the networks, volumes, secrets and configs that a service uses.
+/// A stack. It contains only the networks, volumes, secrets and configs that a selected service uses.
 #[derive(Clone, Debug, Default)]
 pub struct Stack {
     pub name: String,
@@ -82,6 +82,8 @@ pub struct Service {
     pub is_built: bool,
     /// This command has built the image, which therefore replaces the current one.
     pub is_rebuilt: bool,
+    /// The command does not select it. It only takes part in the placement of the selected services.
+    pub is_skipped: bool,
 }
 
 /// How to build a service's image.
@@ -154,6 +156,18 @@ pub enum ResolveImage {
     /// defaults, no node has that image.
     Changed,
     Never,
+}
+
+impl ResolveImage {
+    /// The meaning of a `pull_policy`.
+    pub(crate) fn from_policy(policy: &str) -> Option<Self> {
+        match policy {
+            "always" => Some(Self::Always),
+            "missing" | "if_not_present" => Some(Self::Changed),
+            "never" | "build" => Some(Self::Never),
+            _ => None,
+        }
+    }
 }
 
 /// A network.

@@ -280,7 +280,7 @@ fn run_is_interactive_and_returns_the_status() {
     let input: Vec<u8> = (0..=255).cycle().take(1 << 20).collect();
     let echoed = project.command("run --entrypoint cat web").stdin(node.input(&input)).output();
     assert!(echoed.unwrap().stdout == input);
-    assert!(project.exits(127, "run web nothing").err.contains("exec nothing failed"));
+    assert!(project.exits(127, "run web nothing").err.contains("not found"));
     let concurrent = ["a", "b", "c"].map(|word| {
         project
             .command(&format!("run web echo {word}"))

@@ -237,3 +237,54 @@ fn down_and_stop_do_not_wait_for_a_service_that_another_command_starts() {
         assert_eq!(project.ok("ps --services"), "web");
     }
 }
+
+#[test]
+fn a_command_does_not_fail_for_what_only_another_service_uses() {
+    let node = Node::swarm();
+    let file = |b: &str, definitions: &str| {
+        format!(
+            "
+  a: {{<<: *box, volumes: ['data:/data'], depends_on: {{b: {{condition: service_started, restart: true}}}}}}
+  b: {{<<: *box, secrets: [key], {b}}}
+secrets: {{key: {{file: key}}}}
+volumes: {{data: , outside: {{external: true}}}}
+{definitions}"
+        )
+    };
+    let project = Project::new(&node, &file("volumes: ['data:/data', './own:/own']", ""));
+    fs::write(project.path("key"), "secret").unwrap();
+    project.ok("up -d");
+    project.ok("exec b touch /own/file");
+    for (b, definitions) in [
+        ("networks: [proxy]", "networks: {proxy: {external: true}}"),
+        ("mac_address: '02:00:00:00:00:01'", ""),
+        ("env_file: missing.env", ""),
+        ("image: 'Not An Image'", ""),
+        ("volumes: ['data:/data', './own:/own', 'outside:/outside']", ""),
+        ("volumes: ['data:/data', './misspelt:/own']", ""),
+    ] {
+        project.write(&file(b, definitions));
+        project.exits(1, "up -d b");
+        let output = project.exits(0, "up -d --no-deps a").err;
+        assert!(!output.contains("Restarting") && !output.contains("services.b"), "{b}: {output}");
+        for line in ["run --rm --no-deps a true", "build", "config --services", "ps"] {
+            project.ok(line);
+        }
+    }
+    fs::remove_file(project.path("key")).unwrap();
+    project.ok("checkout app");
+    assert_eq!(fs::read_to_string(project.path("key")).unwrap(), "secret");
+}
+
+#[test]
+fn run_has_the_log_the_mounts_and_the_removal_of_a_container() {
+    let node = Node::swarm();
+    let project = Project::new(&node, "\n  web: *box");
+    assert_eq!(project.ok("run --name x web $ echo >>/runs; wc -l </runs"), "1");
+    assert_eq!([node.ok(&["logs", "x"]), node.ok(&["start", "-a", "x"])], ["1", "2"]);
+    node.ok(&["rm", "x"]);
+    project.ok("run --rm -v ./out:/out:z web $ echo written >/out/file");
+    assert_eq!(fs::read_to_string(project.path("out/file")).unwrap(), "written\n");
+    project.ok("run --rm web true");
+    node.ok(&["rmi", "busybox:1"]);
+}

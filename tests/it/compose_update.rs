@@ -399,3 +399,15 @@ fn a_repaired_update_is_the_target_of_the_next_rollback() {
     choose(&project, &project.exits(1, FAILING_UPDATE).err, "--rollback");
     assert_eq!(version(&project, "web"), "2");
 }
+
+#[test]
+fn a_writable_configuration_file_does_not_prevent_a_rollback() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web, volumes: ['./Caddyfile:/Caddyfile']}");
+    fs::write(project.path("Caddyfile"), "site").unwrap();
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "exit 1");
+    assert_reports(&project, 1, FAILING_UPDATE, "The services have their previous images");
+    assert_eq!(version(&project, "web"), "1");
+}

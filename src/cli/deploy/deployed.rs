@@ -6,6 +6,7 @@ use super::select::check_keys;
 use super::spec::key_of;
 use crate::cli::client::{Client, nodes};
 use crate::cli::error::{CliError, plain};
+use crate::compose::load::Need;
 use crate::compose::project::Project;
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::service::Service;
@@ -32,7 +33,12 @@ impl Deployed {
         files: LoadOptions,
         keys: &[String],
     ) -> Result<Self, CliError> {
-        let files = LoadOptions { services: keys.to_vec(), skip_service_files: true, ..files };
+        let files = LoadOptions {
+            services: keys.to_vec(),
+            need: Need::Names,
+            skip_consistency: true,
+            ..files
+        };
         let variable = std::env::var("COMPOSE_PROJECT_NAME").ok().filter(|it| !it.is_empty());
         let (name, file) = match &files.name {
             Some(name) if files.files.is_empty() => (name.clone(), None),
@@ -60,6 +66,7 @@ impl Deployed {
 
     /// Sets [`Self::external_volumes`].
     pub(crate) fn read_external_volumes(&mut self, files: &LoadOptions) -> Result<(), CliError> {
+        let files = &LoadOptions { need: Need::Names, skip_consistency: true, ..files.clone() };
         let file = match self.file.is_none().then(|| load::load(files)) {
             Some(Ok(file)) => file,
             Some(Err(CliError::NoComposeFile(_))) | None => return Ok(()),

@@ -11,7 +11,7 @@ use crate::base::collections::BTreeMap;
 use crate::base::escape;
 use crate::cli::error::{CliError, error_line, plain};
 use crate::compose::diagnostic::{Diagnostic, Diagnostics};
-use crate::compose::load::{self as loader, STANDARD_INPUT, limits};
+use crate::compose::load::{self as loader, Need, STANDARD_INPUT, limits};
 use crate::compose::print::Format;
 use crate::compose::project::{Files, Project};
 use crate::compose::stack::{Defaults, Stack};
@@ -41,8 +41,9 @@ pub(crate) struct LoadOptions {
     /// Whether `--skip-interpolation` is given.
     pub skip_interpolation: bool,
     pub skip_consistency: bool,
-    /// The command deploys nothing, so it needs no service's `env_file`.
-    pub skip_service_files: bool,
+    /// The command does not select the dependencies of `services`.
+    pub skip_dependencies: bool,
+    pub need: Need,
     /// A document that was made from flags, and stands for the file `-`.
     pub document: Option<String>,
     pub host: Rc<HostFiles>,
@@ -121,7 +122,8 @@ pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
         profiles: options.profiles.clone(),
         skip_interpolation: options.skip_interpolation,
         skip_consistency: options.skip_consistency,
-        skip_service_files: options.skip_service_files,
+        skip_dependencies: options.skip_dependencies,
+        need: options.need,
         is_from_flags: options.document.is_some(),
     };
     let (project, diagnostics) = loader::load(&options, host);

@@ -18,8 +18,6 @@ pub(crate) struct DeployOptions {
     pub resolve_image: Option<ResolveImage>,
     pub with_registry_auth: bool,
     pub build: BuildPolicy,
-    /// The services that are planned, because they may share data with others, but not written.
-    pub skipped: BTreeSet<String>,
     /// The services that restart even if they are unchanged.
     pub restarted: BTreeSet<String>,
     /// The services that get new containers even if they are unchanged.

@@ -1,28 +1,26 @@
-//! Finds the services that a command names, and those that they need.
+//! Loads what a `compose` command needs, and finds the services that it names.
 
 use super::load::{self, LoadOptions};
 use super::spec::key_of;
-use crate::base::collections::BTreeSet;
 use crate::base::nearest::nearest;
 use crate::cli::error::{CliError, plain};
 use crate::compose::project::Project;
 use crate::compose::stack::{Defaults, Stack};
-use crate::compose::translate::translate;
 
-/// Loads and translates the files, which must have the services `keys`.
-pub(crate) fn load_stack(
-    files: LoadOptions,
-    keys: &[String],
-) -> Result<(Project, Stack), CliError> {
-    let files = LoadOptions { services: keys.to_vec(), ..files };
-    let mut project = load::load(&files)?;
-    // A secret that only other services use may be unavailable. If it is there, `up` stores it.
-    if !keys.is_empty() && !translate(&project, &*files.host, Defaults::Compose).1.errors.is_empty()
-    {
-        project.drop_unneeded_files(keys);
-    }
+/// Loads the project, reduced to the services that `files` selects. These must be in it.
+pub(crate) fn load_project(files: &LoadOptions) -> Result<Project, CliError> {
+    let project = load::load(files)?;
+    check_keys(
+        &files.services,
+        &Vec::from_iter(project.root.entries_at("services").map(|it| it.0)),
+    )?;
+    Ok(project)
+}
+
+/// Also translates it with Compose's defaults.
+pub(crate) fn load_stack(files: &LoadOptions) -> Result<(Project, Stack), CliError> {
+    let project = load_project(files)?;
     let stack = load::to_stack(&project, &files.host, Defaults::Compose)?;
-    keys.iter().try_for_each(|key| position(&stack, key).map(drop))?;
     Ok((project, stack))
 }
 
@@ -42,36 +40,9 @@ fn unknown_service(key: &str, known: &[&str]) -> CliError {
     plain(format!("no such service: {key}{}", hint.unwrap_or_default()))
 }
 
-/// `names`, and all that they lead to through `next`.
-pub(crate) fn closure(
-    mut names: Vec<String>,
-    next: &dyn Fn(&str) -> Vec<String>,
-) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    while let Some(name) = names.pop() {
-        if found.insert(name.clone()) {
-            names.extend(next(&name));
-        }
-    }
-    found
-}
-
 /// The full names of the services that `keys` names, or of all if it is empty.
 pub(crate) fn full_names(stack: &Stack, keys: &[String]) -> Vec<String> {
     let specs = stack.services.iter().map(|it| &it.spec);
     let named = specs.filter(|spec| keys.is_empty() || keys.iter().any(|it| it == key_of(spec)));
     named.map(|spec| spec.name.clone()).collect()
-}
-
-/// The services of the stack other than `names` and, optionally, their dependencies.
-pub(crate) fn others(
-    stack: &Stack,
-    names: Vec<String>,
-    with_dependencies: bool,
-) -> BTreeSet<String> {
-    let selected = closure(names, &|name| {
-        let service = stack.services.iter().filter(|it| with_dependencies && it.spec.name == name);
-        service.flat_map(|it| &it.depends_on).map(|it| it.service.clone()).collect()
-    });
-    full_names(stack, &[]).into_iter().filter(|name| !selected.contains(name)).collect()
 }

@@ -3,15 +3,7 @@
 use super::session::Session;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::node::{Node, Value};
-
-/// The top-level keys whose entries services refer to, with the name of one entry.
-const SECTIONS: [(&str, &str); 5] = [
-    ("networks", "network"),
-    ("volumes", "volume"),
-    ("secrets", "secret"),
-    ("configs", "config"),
-    ("models", "model"),
-];
+use crate::compose::project::{SECTIONS, references};
 
 /// Service keys, and the keys under `deploy` that set the same thing.
 const SYNONYMS: [(&str, &[&str]); 5] = [
@@ -23,20 +15,28 @@ const SYNONYMS: [(&str, &[&str]); 5] = [
 ];
 
 /// Checks the project, and removes the definitions that no active service uses.
-pub(super) fn check(root: &mut Node, inactive: &BTreeMap<String, Node>, session: &mut Session) {
+pub(super) fn check(
+    root: &mut Node,
+    inactive: &BTreeMap<String, Node>,
+    skipped: &BTreeSet<String>,
+    session: &mut Session,
+) {
     let services: BTreeMap<&str, &Node> = root.entries_at("services").collect();
-    for (name, service) in &services {
+    let selected =
+        services.iter().map(|(name, it)| (*name, *it)).filter(|it| !skipped.contains(it.0));
+    let selected: BTreeMap<&str, &Node> = selected.collect();
+    for (name, service) in &selected {
         check_service(name, service, session);
         check_dependencies(name, &services, inactive, session);
     }
-    check_cycles(&services, session);
+    check_cycles(&selected, session);
     for section in ["secrets", "configs"] {
         for (name, definition) in root.entries_at(section) {
             check_content_source(section, name, definition, session);
         }
     }
     for (section, noun) in SECTIONS {
-        let used = check_references(root, section, noun, session);
+        let used = check_references(root, (section, noun), skipped, session);
         let reserved: BTreeSet<&str> = inactive
             .values()
             .flat_map(|service| references(service, section))
@@ -55,20 +55,11 @@ pub(super) fn check(root: &mut Node, inactive: &BTreeMap<String, Node>, session:
     }
 }
 
-/// The names of the entries of `section` that `service` uses, with the nodes that name them.
-fn references<'a>(service: &'a Node, section: &str) -> Vec<(&'a str, &'a Node)> {
-    let build = service.get("build").map_or(&[][..], |build| build.items_at(section));
-    let mounts = service.items_at(section).iter().chain(build);
-    let mounts = mounts.filter(|mount| matches!(mount.str_at("type"), None | Some("volume")));
-    let sources = mounts.filter_map(|mount| Some((mount.str_at("source")?, mount.get("source")?)));
-    sources.chain(service.entries_at(section)).collect()
-}
-
 /// Returns the names in `section` that services use.
 fn check_references(
     root: &Node,
-    section: &str,
-    noun: &str,
+    (section, noun): (&str, &str),
+    skipped: &BTreeSet<String>,
     session: &mut Session,
 ) -> BTreeSet<String> {
     let defined: BTreeSet<&str> = root.entries_at(section).map(|(name, _)| name).collect();
@@ -76,7 +67,7 @@ fn check_references(
     for (service_name, service) in root.entries_at("services") {
         for (name, node) in references(service, section) {
             used.insert(name.to_owned());
-            if defined.contains(name) {
+            if defined.contains(name) || skipped.contains(service_name) {
                 continue;
             }
             let remedy = session.suggestion(name, defined.iter().copied()).unwrap_or_else(|| {

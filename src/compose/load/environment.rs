@@ -5,7 +5,7 @@ use std::path::Path;
 use super::dotenv::{self, Format};
 use super::reader::{Reader, Source};
 use super::session::{Session, Size};
-use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::base::collections::BTreeMap;
 use crate::compose::node::{Node, Value};
 
 /// Variables in layers. An included project adds a layer below those of the including one.
@@ -57,7 +57,6 @@ impl Environment<'_> {
     pub(super) fn read_service_files(
         &self,
         root: &mut Node,
-        needed: &BTreeSet<String>,
         directory: &Path,
         reader: &mut Reader<'_>,
         session: &mut Session,
@@ -76,7 +75,6 @@ impl Environment<'_> {
                     let path = directory.join(self.expand_home(path));
                     let source = match file.get("required").map(|node| &node.value) {
                         Some(Value::Bool(false)) => reader.optional(&path, session),
-                        _ if !needed.contains(name) => reader.optional(&path, session),
                         _ => reader.required(&path, Some((&file.location, &key_path)), session),
                     };
                     let format = file.get("format").map_or(Format::Compose, |_| Format::Raw);

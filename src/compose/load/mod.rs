@@ -4,7 +4,8 @@
 //! 2. `yaml` parses each file, `document` interpolates it, and `convert` checks it against `schema`
 //!    and expands its short syntax.
 //! 3. `assemble` merges the files and resolves `include` and `extends`.
-//! 4. `finish` and `normalise` fill in defaults, and `consistency` checks references.
+//! 4. `finish` and `normalise` fill in defaults.
+//! 5. `reduce` leaves out what the command does not need, and `consistency` checks the rest.
 //!
 //! Every step continues after an error, so that one run reports all errors. A step must therefore
 //! accept values of any type. No diagnostic quotes a value, other than a name or a path.
@@ -31,6 +32,7 @@ mod normalise;
 mod paths;
 mod ports;
 mod reader;
+mod reduce;
 pub(super) mod scalar;
 mod schema;
 mod session;
@@ -44,16 +46,18 @@ use std::path::{Path, PathBuf};
 use assemble::{Assembler, ParsedFile};
 use discover::Inputs;
 
+use super::diagnostic::Diagnostics;
+use super::node::{Location, Node};
+use super::project::{Files, Project, is_enabled};
 use crate::base::collections::{BTreeMap, BTreeSet};
 pub(crate) use discover::STANDARD_INPUT;
 use environment::Environment;
 use reader::Reader;
+pub(crate) use reduce::Need;
+use reduce::Reduction;
+pub(super) use reduce::remove_unused;
 use session::Session;
 use yaml::Content;
-
-use super::diagnostic::Diagnostics;
-use super::node::{Location, Node};
-use super::project::{Files, Project, is_enabled, needed_services};
 
 /// The variable that holds the project's name.
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
@@ -75,7 +79,7 @@ pub struct Options {
     pub env_files: Vec<String>,
     /// The active profiles. If there are none, `COMPOSE_PROFILES` lists them.
     pub profiles: Vec<String>,
-    /// The services that the command names. Their profiles are active too.
+    /// The services that the command selects, or none for all. Their profiles are active too.
     pub services: Vec<String>,
     /// Replaces the directory of the first file.
     pub project_directory: Option<PathBuf>,
@@ -83,8 +87,9 @@ pub struct Options {
     pub skip_interpolation: bool,
     /// Leaves references unchecked.
     pub skip_consistency: bool,
-    /// Every `env_file` and `label_file` is optional. Otherwise only those of unneeded services are.
-    pub skip_service_files: bool,
+    /// The command does not select the dependencies of `services`.
+    pub skip_dependencies: bool,
+    pub need: Need,
     /// `standard_input` was made from a command's flags, and no `.env` applies to it.
     pub is_from_flags: bool,
 }
@@ -134,23 +139,32 @@ fn load_project(
     active.extend(implied.iter().filter_map(Node::as_str));
     let inactive = normalise::apply_profiles(&mut root, &active);
     normalise::normalise(&mut root, &name, session);
+    warn_of_unknown_profiles(options, &root, &first_file, session);
+    let Reduction { skipped, unread_files } = reduce::reduce(&mut root, options);
     if !options.skip_interpolation {
-        let mut needed = needed_services(&root, &options.services);
-        needed.retain(|_| !options.skip_service_files);
-        environment.read_service_files(&mut root, &needed, &directory, reader, session);
+        environment.read_service_files(&mut root, &directory, reader, session);
     }
     if !options.skip_interpolation && !options.skip_consistency {
-        consistency::check(&mut root, &inactive, session);
+        consistency::check(&mut root, &inactive, &skipped, session);
     }
-    warn_of_unknown_profiles(options, &root, &first_file, session);
     for name in ["COMPOSE_COMPATIBILITY", "COMPOSE_CONVERT_WINDOWS_PATHS"] {
         if is_enabled(&environment.variables, name) {
             session.warning(&first_file, "", format!("the variable {name} has no effect"));
         }
     }
+    let unread_files =
+        unread_files.iter().map(|it| directory.join(environment.expand_home(it))).collect();
     variables.extend(environment.variables);
     let files = files.into_iter().map(|file| file.source.path).collect();
-    Some(Project { directory, files, environment: variables, root, inactive })
+    Some(Project {
+        directory,
+        files,
+        environment: variables,
+        root,
+        inactive,
+        skipped,
+        unread_files,
+    })
 }
 
 /// The name from the environment, the last file that has one, or the directory, in Compose's

@@ -15,13 +15,19 @@ use crate::model::engine::Labels;
 /// The state that all fields of one translation share.
 #[derive(Default)]
 pub(super) struct Reader {
+    /// The nodes below which nothing is reported, because the command does not need them.
+    unneeded: BTreeSet<*const Node>,
     read: RefCell<BTreeSet<*const Node>>,
     diagnostics: RefCell<Diagnostics>,
 }
 
 impl Reader {
+    pub(super) fn new(unneeded: Vec<&Node>) -> Self {
+        Self { unneeded: unneeded.into_iter().map(std::ptr::from_ref).collect(), ..Self::default() }
+    }
+
     pub(super) const fn root<'a>(&'a self, node: &'a Node) -> Field<'a> {
-        Field { node, path: String::new(), reader: self }
+        Field { node, path: String::new(), is_needed: true, reader: self }
     }
 
     /// The diagnostics in file order. A definition that several services use is reported once.
@@ -41,13 +47,15 @@ impl Reader {
 pub(super) struct Field<'a> {
     pub(super) node: &'a Node,
     pub(super) path: String,
+    pub(super) is_needed: bool,
     reader: &'a Reader,
 }
 
 impl<'a> Field<'a> {
     fn child(&self, key: &str, node: &'a Node) -> Self {
         let dot = if self.path.is_empty() || key.is_empty() { "" } else { "." };
-        Self { node, path: format!("{}{dot}{key}", self.path), reader: self.reader }
+        let is_needed = self.is_needed && !self.reader.unneeded.contains(&std::ptr::from_ref(node));
+        Self { node, path: format!("{}{dot}{key}", self.path), is_needed, reader: self.reader }
     }
 
     fn mark_read(self) -> Self {
@@ -155,11 +163,15 @@ impl<'a> Field<'a> {
     }
 
     pub(super) fn error(&self, message: impl Into<String>) {
-        self.reader.diagnostics.borrow_mut().error(&self.node.location, &self.path, message);
+        if self.is_needed {
+            self.reader.diagnostics.borrow_mut().error(&self.node.location, &self.path, message);
+        }
     }
 
     pub(super) fn warning(&self, message: impl Into<String>) {
-        self.reader.diagnostics.borrow_mut().warning(&self.node.location, &self.path, message);
+        if self.is_needed {
+            self.reader.diagnostics.borrow_mut().warning(&self.node.location, &self.path, message);
+        }
     }
 
     /// Marks everything below this key as read.

@@ -21,7 +21,7 @@ pub(super) fn report(scope: &Scope<'_>) {
         found.extend(networks(&service).filter_map(|it| it.get("ipv6_address")));
     }
     found.iter().for_each(Field::skip);
-    if let Some(first) = found.first() {
+    if let Some(first) = found.iter().find(|it| it.is_needed) {
         first.ignore(
             "containers have IPv4 only, so no IPv6 key applies; published ports accept IPv6",
         );

@@ -113,7 +113,7 @@ pub(crate) fn translate(
     files: &dyn Files,
     defaults: Defaults,
 ) -> (Stack, Diagnostics) {
-    let reader = Reader::default();
+    let reader = Reader::new(project.unneeded());
     let root = reader.root(&project.root);
     let name = root.text("name").unwrap_or_default();
     if let Err(error) = Name::new(&name) {
@@ -127,8 +127,10 @@ pub(crate) fn translate(
             "the file has no service to deploy: add one, or select a profile with --profile",
         );
     }
-    let keys =
-        |section| project.root.get(section).into_iter().flat_map(|it| it.entries()).map(|it| it.0);
+    let keys = |section| {
+        let definitions = root.get(section).map(|it| it.entries()).unwrap_or_default();
+        definitions.into_iter().filter(|it| it.1.is_needed).map(|it| it.0)
+    };
     let payloads = |kind: PayloadKind| {
         keys(payloads::section(kind))
             .filter(|key| payloads::is_mounted(&scope, kind, key))

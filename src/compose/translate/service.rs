@@ -123,6 +123,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         build,
         is_built,
         is_rebuilt: false,
+        is_skipped: !field.is_needed,
     }
 }
 
@@ -159,15 +160,11 @@ fn dependencies(scope: &Scope<'_>, service: &Field<'_>) -> Vec<Dependency> {
 }
 
 fn resolve_image(policy: &Field<'_>) -> Option<ResolveImage> {
-    match policy.as_text()?.as_str() {
-        "always" => Some(ResolveImage::Always),
-        "missing" | "if_not_present" => Some(ResolveImage::Changed),
-        "never" | "build" => Some(ResolveImage::Never),
-        _ => {
-            policy.ignore("use always, missing, never or build");
-            None
-        }
+    let parsed = ResolveImage::from_policy(&policy.as_text()?);
+    if parsed.is_none() {
+        policy.ignore("use always, missing, never or build");
     }
+    parsed
 }
 
 fn log_driver(logging: &Field<'_>) -> Driver {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::translate;
 use crate::compose::diagnostic::Diagnostics;
-use crate::compose::load::{Options, load};
+use crate::compose::load::{Need, Options, load};
 use crate::compose::project::Files;
 use crate::compose::stack::{Condition, Defaults, Stack};
 
@@ -463,4 +463,74 @@ fn ipv6_keys_get_one_warning() {
     assert_eq!((diagnostics.errors, diagnostics.warnings.len()), (Vec::new(), 1));
     assert_eq!(stack.networks[0].request.ipam.as_ref().unwrap().config[0].subnet, "10.1.0.0/24");
     assert_eq!(stack.services[0].spec.task_template.networks[0].ipv4_address, "10.1.0.5");
+}
+
+fn select(text: &str, options: Options) -> Result<Stack, String> {
+    let options = Options { working_directory: PathBuf::from("/srv/shop"), ..options };
+    let (project, diagnostics) = load(&options, &Directory(text));
+    let project = project.ok_or_else(|| diagnostics.errors[0].to_string())?;
+    let (stack, diagnostics) = translate(&project, &Directory(text), Defaults::Compose);
+    diagnostics.errors.first().map_or(Ok(stack), |error| Err(error.to_string()))
+}
+
+fn only(key: &str) -> Options {
+    Options { services: vec![key.to_owned()], ..Options::default() }
+}
+
+#[test]
+fn only_the_problems_of_needed_services_count() {
+    for (keys, definitions) in [
+        ("mac_address: '02:00:00:00:00:01'", ""),
+        ("env_file: missing", ""),
+        ("label_file: missing", ""),
+        ("secrets: [s]", "secrets: {s: {file: missing}}"),
+        ("configs: [c]", "configs: {c: {environment: UNSET}}"),
+        ("networks: [lan]", "networks: {lan: {driver: macvlan}}"),
+        ("networks: [undefined]", ""),
+        ("volumes: ['v:/v']", "volumes: {v: {driver: rexray}}"),
+        ("volumes: ['undefined:/v']", ""),
+        ("depends_on: [undefined]", ""),
+        ("depends_on: [b]", ""),
+        ("x-skep: {schedule: never}, deploy: {mode: other}", ""),
+    ] {
+        let text = format!(
+            "services:\n  a: {{image: app}}\n  b: {{image: app, {keys}}}\n  \
+             c: {{image: app, depends_on: [b]}}\n{definitions}"
+        );
+        let stack = select(&text, only("a")).unwrap();
+        assert_eq!((stack.networks.len(), stack.secrets.len() + stack.configs.len()), (1, 0));
+        assert!(select(&text, only("c")).is_err(), "{keys}");
+        assert!(select(&text, Options { skip_dependencies: true, ..only("c") }).is_ok(), "{keys}");
+        let build = select(&text, Options { need: Need::Builds, ..only("b") });
+        assert_eq!(build.is_ok(), !keys.starts_with("depends_on"), "{keys}: {build:?}");
+    }
+}
+
+#[test]
+fn a_service_has_the_same_spec_whichever_others_are_selected() {
+    let text = "
+services:
+  init: {image: app}
+  db: {image: app, networks: {default: {ipv4_address: 10.1.0.5}}}
+  vpn: {image: app, container_name: tunnel}
+  member: {image: app, network_mode: 'container:tunnel', deploy: {placement: {constraints: [node.role==manager]}}}
+  web:
+    image: app
+    links: ['db:sql']
+    secrets: [key]
+    depends_on: {init: {condition: service_completed_successfully}}
+networks: {default: {ipam: {config: [{subnet: 10.1.0.0/24}]}}}
+secrets: {key: {file: key.txt}}";
+    let whole = select(text, Options::default()).unwrap();
+    for key in ["init", "db", "vpn", "member", "web"] {
+        let part = select(text, Options { skip_dependencies: true, ..only(key) }).unwrap();
+        let name = format!("shop_{key}");
+        assert_eq!(spec(&part, &name), spec(&whole, &name));
+    }
+    let mut services = select(text, only("member")).unwrap().services;
+    services.retain(|it| !it.is_skipped);
+    assert_eq!(
+        Vec::from_iter(services.iter().map(|it| &it.spec.name)),
+        ["shop_member", "shop_vpn"]
+    );
 }

@@ -113,10 +113,12 @@ fn replicas_share_their_volume_and_move_with_it() {
     project.ok("exec --index 1 web $ echo row >/data/file");
     assert_eq!(read(2), "row");
     project.ok("exec --index 2 web touch /own/file");
+    project.ok("run -v ./dump:/dump web cp /data/file /dump");
 
     let empty = cluster.nodes.iter().find(|it| it.ok(&["volume", "ls", "-q"]).is_empty());
     let target = empty.expect("a node without a copy").info()["Swarm"]["NodeID"].take();
-    project.node.ok(&["volume", "move", "app_data", target.as_str().unwrap()]);
+    let moved = project.node.run(&["volume", "move", "app_data", target.as_str().unwrap()]);
+    assert!(moved.code == 0 && !moved.err.contains("dump"), "an exited run joined it: {moved:?}");
     project.ok("run web $ echo moved >>/data/file");
     project.ok("down");
     project.ok("up -d --scale web=3");

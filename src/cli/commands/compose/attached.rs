@@ -71,19 +71,15 @@ pub(super) struct Attached<'a> {
 }
 
 impl<'a> Attached<'a> {
-    pub(super) fn new(
-        args: &'a Up,
-        project: &Project,
-        stack: &Stack,
-        options: &DeployOptions,
-    ) -> Result<Self, CliError> {
+    pub(super) fn new(args: &'a Up, project: &Project, stack: &Stack) -> Result<Self, CliError> {
         args.attach
             .iter()
             .chain(&args.no_attach)
             .try_for_each(|it| position(stack, it).map(drop))?;
         let mut names =
             full_names(stack, if args.attach_dependencies { &[] } else { &args.services });
-        names.retain(|it| !options.skipped.contains(it));
+        names
+            .retain(|name| stack.services.iter().any(|it| it.spec.name == *name && !it.is_skipped));
         let (mut logged, mut retried) = (Vec::new(), Vec::new());
         for ((key, file), service) in project.root.entries_at("services").zip(&stack.services) {
             let (name, key) = (&service.spec.name, key.to_owned());

@@ -5,8 +5,9 @@ use crate::cli::context::Context;
 use crate::cli::deploy::build;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions};
-use crate::cli::deploy::select::{full_names, load_stack, others};
+use crate::cli::deploy::select::load_stack;
 use crate::cli::error::CliError;
+use crate::compose::load::Need;
 use crate::compose::stack::Stack;
 
 /// Chooses whether the builder prints its progress, and whether it may use standard output.
@@ -18,9 +19,10 @@ pub(super) fn set_output(stack: &mut Stack, quiet: bool, uses_stdout: bool) {
 }
 
 pub(super) fn run(args: &Build, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
-    let (_, mut stack) = load_stack(files, &args.services)?;
-    let skipped = others(&stack, full_names(&stack, &args.services), args.with_dependencies);
-    if stack.services.iter().all(|it| it.build.is_none() || skipped.contains(&it.spec.name)) {
+    let (services, skip_dependencies) = (args.services.clone(), !args.with_dependencies);
+    let (_, mut stack) =
+        load_stack(&LoadOptions { services, skip_dependencies, need: Need::Builds, ..files })?;
+    if stack.services.iter().all(|it| it.build.is_none() || it.is_skipped) {
         return ctx.print_error("WARNING: no selected service has a build section");
     }
     let switches = [(args.no_cache, "--no-cache"), (args.pull, "--pull")];
@@ -30,9 +32,5 @@ pub(super) fn run(args: &Build, files: LoadOptions, ctx: &mut Context) -> Result
         build.flags.extend(args.ssh.iter().map(|it| format!("--ssh={it}")));
         build.flags.extend(args.build_arg.iter().map(|it| format!("--build-arg={it}")));
     }
-    build::run(
-        ctx,
-        &mut stack,
-        &DeployOptions { build: BuildPolicy::Always, skipped, ..<_>::default() },
-    )
+    build::run(ctx, &mut stack, &DeployOptions { build: BuildPolicy::Always, ..<_>::default() })
 }

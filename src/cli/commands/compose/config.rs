@@ -4,13 +4,14 @@ use crate::base::collections::BTreeMap;
 use crate::base::escape;
 use crate::cli::args::compose::Config;
 use crate::cli::context::Context;
-use crate::cli::deploy::load::{LoadOptions, load, parse_format};
-use crate::cli::deploy::select::check_keys;
+use crate::cli::deploy::load::{LoadOptions, parse_format};
+use crate::cli::deploy::select::{check_keys, load_project};
 use crate::cli::error::CliError;
 use crate::cli::output::table;
-use crate::compose::node::{Node, Value};
+use crate::compose::load::Need;
+use crate::compose::node::Node;
 use crate::compose::print::{json, print};
-use crate::compose::project::{Project, needed_services};
+use crate::compose::project::Project;
 use crate::compose::translate::default_image;
 
 pub(super) fn run(
@@ -22,8 +23,19 @@ pub(super) fn run(
     files.skip_interpolation = args.no_interpolate || args.variables;
     (files.skip_consistency, files.services) = (args.no_consistency, args.names.clone());
     files.profiles.extend(args.profiles.then(|| "*".to_owned()));
-    let mut project = load(&files)?;
-    select(&mut project.root, &args.names)?;
+    if args.services
+        || args.volumes
+        || args.networks
+        || args.images
+        || args.profiles
+        || args.environment
+    {
+        files.need = Need::Names;
+    }
+    let mut project = load_project(&files)?;
+    if !args.names.is_empty() {
+        project.remove_skipped();
+    }
     if !args.no_path_resolution {
         project.resolve_paths();
     }
@@ -65,7 +77,7 @@ fn list(
         Config { hash: Some(text), .. } => {
             let named: Vec<_> =
                 text.split(',').filter(|it| *it != "*").map(str::to_owned).collect();
-            check_services(root, &named)?;
+            check_keys(&named, &Vec::from_iter(root.entries_at("services").map(|it| it.0)))?;
             let hash = |it: &Node| crc32fast::hash(json(it.clone()).to_string().as_bytes());
             let services =
                 services.filter(|entry| named.is_empty() || named.iter().any(|key| key == entry.0));
@@ -106,20 +118,4 @@ fn variable_table(root: &Node) -> String {
     }
     let heading = "NAME\tREQUIRED\tDEFAULT VALUE\tALTERNATE VALUE".to_owned();
     table::align(&[heading].into_iter().chain(rows.into_values()).collect::<Vec<_>>())
-}
-
-fn check_services(root: &Node, keys: &[String]) -> Result<(), CliError> {
-    check_keys(keys, &root.entries_at("services").map(|it| it.0).collect::<Vec<_>>())
-}
-
-/// Keeps the services `keys` and their dependencies, or all if `keys` is empty.
-fn select(root: &mut Node, keys: &[String]) -> Result<(), CliError> {
-    check_services(root, keys)?;
-    let kept = needed_services(root, keys);
-    if let Value::Map(sections) = &mut root.value
-        && let Some(Node { value: Value::Map(services), .. }) = sections.get_mut("services")
-    {
-        services.retain(|key, _| kept.contains(key));
-    }
-    Ok(())
 }

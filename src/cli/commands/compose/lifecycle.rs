@@ -12,11 +12,11 @@ use crate::cli::deploy::load;
 use crate::cli::deploy::options::{DeployOptions, Goal};
 use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::deploy::plan::{Plan, data, order, restarts};
-use crate::cli::deploy::select::closure;
 use crate::cli::deploy::spec::{dependencies, key_of};
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::Diagnostics;
+use crate::compose::project::closure;
 use crate::compose::stack::Defaults;
 use crate::model::engine::service::Service;
 use crate::model::local_data::DataLabels;
@@ -132,8 +132,8 @@ fn copy_configuration(
         return Ok(());
     };
     let plan_service = |current: &Service| {
-        let mut plan =
-            ServicePlan { is_skipped: !names.contains(&current.spec.name), ..<_>::default() };
+        let mut plan = ServicePlan::default();
+        plan.desired.is_skipped = !names.contains(&current.spec.name);
         let binds = DataLabels::read(&current.spec.labels).binds.into_iter().map(PathBuf::from);
         plan.desired.local_paths = binds.filter(|path| path.starts_with(&file.directory)).collect();
         plan.desired.spec = current.spec.clone();
@@ -141,11 +141,12 @@ fn copy_configuration(
     };
     let mut services = Vec::from_iter(project.services.iter().map(plan_service));
     services.retain(|service| !service.desired.local_paths.is_empty());
-    if services.iter().all(|service| service.is_skipped) {
+    if services.iter().all(|service| service.desired.is_skipped) {
         return Ok(());
     }
     let mut plan = data::fetch(&ctx.client, &services, &<_>::default())?;
-    for (service, data) in services.iter().zip(&plan.services).filter(|it| !it.0.is_skipped) {
+    for (service, data) in services.iter().zip(&plan.services).filter(|it| !it.0.desired.is_skipped)
+    {
         let warn =
             |warning| ctx.print_error(&format!("WARNING: service {}: {warning}", service.name()));
         data.warnings.iter().try_for_each(warn)?;

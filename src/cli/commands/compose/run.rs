@@ -9,7 +9,7 @@ use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::one_off::definition::check_name;
 use crate::cli::deploy::one_off::{self, Session};
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
-use crate::cli::deploy::select::{load_stack, others, position};
+use crate::cli::deploy::select::{load_stack, position};
 use crate::cli::deploy::wait::{is_idle, replicas};
 use crate::cli::deploy::{cluster, deploy};
 use crate::cli::error::{CliError, report};
@@ -53,9 +53,12 @@ fn remove_oldest(ctx: &Context, project: &str) -> Result<(), CliError> {
 
 /// Deploys the job and its dependencies.
 fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, CliError> {
-    let (project, mut stack) = load_stack(files, &args.words[..1])?;
+    let services = args.words[..1].to_vec();
+    let (project, mut stack) =
+        load_stack(&LoadOptions { services, skip_dependencies: args.no_deps, ..files })?;
     build::set_output(&mut stack, args.quiet_build || args.quiet, false);
-    let service = &stack.services[position(&stack, &args.words[0])?];
+    let index = position(&stack, &args.words[0])?;
+    let service = &stack.services[index];
     let tasks = cluster::tasks(&ctx.client, &stack.name)?;
     one_off::with_free_name(&mut || {
         let deployed: Vec<Service> = cluster::list(&ctx.client, "/services", &stack.name)?;
@@ -71,6 +74,7 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
         job::add_mounts(&mut job, &args.volume, (&project, &stack), &ctx.client)?;
         StartMode::AwaitClient.set(&mut job.spec.labels, (!args.detach).then_some(0));
         let mut extended = stack.clone();
+        extended.services[index].is_skipped = true;
         extended.services.push(job);
         let options = DeployOptions {
             prune: args.remove_orphans,
@@ -79,7 +83,6 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
             resolve_image: parse_pull_policy(args.pull.as_deref())?,
             with_registry_auth: true,
             build: if args.build { BuildPolicy::Always } else { BuildPolicy::Missing },
-            skipped: others(&extended, vec![name.clone()], !args.no_deps),
             ..DeployOptions::default()
         };
         deploy(ctx, extended, &options)?;

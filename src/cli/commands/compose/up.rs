@@ -8,7 +8,7 @@ use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::apply::{project_files, stop, volumes};
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy};
-use crate::cli::deploy::select::{full_names, load_stack, others, position};
+use crate::cli::deploy::select::{full_names, load_stack, position};
 use crate::cli::deploy::spec::container;
 use crate::cli::deploy::{self, cluster, deploy};
 use crate::cli::error::{CliError, plain};
@@ -61,7 +61,9 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         (false, true) => BuildPolicy::Never,
         (false, false) => BuildPolicy::Missing,
     };
-    let (project, mut stack) = load_stack(files.clone(), &args.services)?;
+    let files =
+        LoadOptions { services: args.services.clone(), skip_dependencies: args.no_deps, ..files };
+    let (project, mut stack) = load_stack(&files)?;
     args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
     let named = full_names(&stack, &args.services);
     build::set_output(&mut stack, args.quiet_build, true);
@@ -78,7 +80,6 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         resolve_image: parse_pull_policy(args.pull.as_deref())?,
         with_registry_auth: true,
         build,
-        skipped: others(&stack, named.clone(), !args.no_deps),
         recreated: full_names(&stack, &[]).into_iter().filter(is_recreated).collect(),
         keep_definitions: args.no_recreate,
         change_addresses: !args.no_recreate,
@@ -97,7 +98,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     if goal != Goal::Written || args.dry_run || args.no_start {
         return deploy(ctx, stack, &options);
     }
-    Attached::new(args, &project, &stack, &options)?.run(ctx, stack, &options)
+    Attached::new(args, &project, &stack)?.run(ctx, stack, &options)
 }
 
 /// Removes the `named` services with their anonymous volumes, once the deploy is known to be valid.

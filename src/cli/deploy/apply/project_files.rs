@@ -41,6 +41,8 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         data: base64::encode(bytes),
         is_executable: load.host.is_executable(path),
     };
+    // Other services need these after a checkout, but a missing one must not fail this command.
+    project.unread_files.iter().for_each(|path| drop(load.host.read(path, FILES_BYTES_MAX)));
     let files = load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)).collect();
     ProjectFiles { directory: project.directory.display().to_string(), options, files }
 }

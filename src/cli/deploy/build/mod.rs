@@ -45,9 +45,7 @@ pub(crate) fn run(
     options: &DeployOptions,
 ) -> Result<(), CliError> {
     let (mut builder, mut built) = (None, BTreeMap::new());
-    for service in
-        dependencies_first(stack).into_iter().filter(|it| !options.skipped.contains(&it.spec.name))
-    {
+    for service in dependencies_first(stack).into_iter().filter(|it| !it.is_skipped) {
         let (image, Some(build)) = (tag(service), &service.build) else { continue };
         if built.get(&image).is_some_and(|first| first != build) {
             let name = &service.spec.name;

@@ -36,7 +36,7 @@ pub(crate) fn translate(project: &str, service: Value, mut root: Value) -> Resul
         document: Some(root.to_string().replace('$', "$$")),
         ..LoadOptions::default()
     };
-    let mut stack = load_stack(files, &[])?.1;
+    let mut stack = load_stack(&files)?.1;
     let spec = &mut stack.services[0].spec;
     let name = spec.name.clone();
     for mount in container(spec).mounts.iter_mut().filter(|it| !is_unnamed(it, &name)) {

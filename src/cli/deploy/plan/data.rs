@@ -18,20 +18,15 @@ pub(crate) fn fetch(
     services: &[ServicePlan],
     context: &DeployContext,
 ) -> Result<DeployPlan, CliError> {
-    let convert =
-        |ServicePlan { desired, image_volumes, is_skipped, .. }: &ServicePlan| DeployedService {
-            spec: desired.spec.clone(),
-            context: MountContext {
-                relative_paths: desired
-                    .local_paths
-                    .iter()
-                    .map(|it| it.display().to_string())
-                    .collect(),
-                image_volumes: image_volumes.clone(),
-                shared_binds: desired.shared_binds,
-                is_skipped: *is_skipped,
-            },
-        };
+    let convert = |ServicePlan { desired, image_volumes, .. }: &ServicePlan| DeployedService {
+        spec: desired.spec.clone(),
+        context: MountContext {
+            relative_paths: desired.local_paths.iter().map(|it| it.display().to_string()).collect(),
+            image_volumes: image_volumes.clone(),
+            shared_binds: desired.shared_binds,
+            is_skipped: desired.is_skipped,
+        },
+    };
     let request = DeployRequest {
         services: services.iter().map(convert).collect(),
         context: context.clone(),

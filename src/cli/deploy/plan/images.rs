@@ -53,7 +53,8 @@ impl<'a> Images<'a> {
         let is_compose = self.defaults == Defaults::Compose;
         let default = if is_compose { ResolveImage::Changed } else { ResolveImage::Always };
         let policy = self.options.resolve_image.or(desired.resolve_image).unwrap_or(default);
-        let policy = if desired.is_built { ResolveImage::Never } else { policy };
+        let policy =
+            if desired.is_built || desired.is_skipped { ResolveImage::Never } else { policy };
         let spec = &mut desired.spec;
         if is_compose {
             resolve_id(&ctx.client, &mut container(spec).image)?;
@@ -62,8 +63,7 @@ impl<'a> Images<'a> {
         let name = image_of(spec).to_owned();
         let current = current
             .filter(|it| [image_of(&it.spec), strip_digest(image_of(&it.spec))].contains(&&*name));
-        let is_required =
-            is_compose && !desired.is_built && !self.options.skipped.contains(&spec.name);
+        let is_required = is_compose && !desired.is_built && !desired.is_skipped;
         let required = if is_required { "&requireImage=1" } else { "" };
         if policy != ResolveImage::Always {
             if let Some(current) = current.filter(|_| !desired.is_rebuilt) {

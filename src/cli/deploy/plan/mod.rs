@@ -84,9 +84,7 @@ impl Plan {
             releasing: releasing(stack, &cluster, &prune),
             outdated_networks: &networks.outdated,
         };
-        let plans = stack.services.iter().map(|it| planner.plan(ctx, it.clone(), &mut diagnostics));
-        let mut services = plans.filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
-        services.iter_mut().for_each(|it| it.is_skipped = options.skipped.contains(it.name()));
+        let mut services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
         services.iter_mut().for_each(keep_job_unnamed);
         let (data, mut notes) = place(
             ctx,
@@ -98,7 +96,7 @@ impl Plan {
         )?;
         let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
         let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
-        remove_skipped(&mut services, &options.skipped, &mut diagnostics);
+        remove_skipped(&mut services, stack, &mut diagnostics);
         prune.extend(services.iter_mut().filter_map(|it| replace(it, &cluster, &mut diagnostics)));
         let mut retained: Vec<&Service> = cluster.services.iter().collect();
         retained.retain(|service| prune.iter().all(|it| it.id != service.id));
@@ -342,19 +340,16 @@ fn use_compose_flags(diagnostics: &mut Diagnostics, notes: &mut [String]) {
 }
 
 /// Leaves out the services that are only planned, their warnings, and the waits for them.
-fn remove_skipped(
-    services: &mut Vec<ServicePlan>,
-    skipped: &BTreeSet<String>,
-    diagnostics: &mut Diagnostics,
-) {
-    let removed: Vec<_> = services.extract_if(.., |service| service.is_skipped).collect();
+fn remove_skipped(services: &mut Vec<ServicePlan>, stack: &Stack, diagnostics: &mut Diagnostics) {
+    let removed: Vec<_> = services.extract_if(.., |service| service.desired.is_skipped).collect();
     // A one-off task has the key of its service.
     let has_key =
         |all: &[ServicePlan], key: &str| all.iter().any(|it| it.desired.origin.key == key);
     diagnostics.warnings.retain(|it| !has_key(&removed, &it.key) || has_key(services, &it.key));
+    let skipped = stack.services.iter().filter(|it| it.is_skipped).map(|it| &it.spec.name);
+    let skipped: BTreeSet<_> = skipped.collect();
     for service in services {
         service.desired.depends_on.retain(|it| !skipped.contains(&it.service));
-        service.port_predecessors.retain(|it| !skipped.contains(it));
     }
 }
 

@@ -17,7 +17,7 @@ use crate::model::network::Subnet;
 pub(crate) struct NetworkPlan<'a> {
     /// The names of the existing networks that differ from the file.
     pub outdated: Vec<&'a str>,
-    /// Those of them that a selected service uses. The deploy removes them first.
+    /// Those of them that the deploy removes first.
     pub recreated: Vec<&'a Network>,
     pub create: Vec<NetworkCreate>,
 }
@@ -35,14 +35,8 @@ pub(crate) fn plan<'a>(
         let Some(existing) = cluster.network(name) else { continue };
         let Some(setting) = compare(network, existing, diagnostics) else { continue };
         plan.outdated.push(name);
-        let selected = stack.services.iter().filter(|it| !options.skipped.contains(&it.spec.name));
         let remedy = if stack.defaults == Defaults::Swarm {
             ": give the network a new name, or remove the stack first (its volumes are kept)"
-        } else if selected
-            .flat_map(|it| &it.spec.task_template.networks)
-            .all(|it| it.target != *name)
-        {
-            continue;
         } else if stack_of(&existing.labels) != Some(&stack.name) {
             ", because this project has not created it: remove it, or use another name"
         } else if options.change_addresses {

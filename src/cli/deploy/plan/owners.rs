@@ -32,13 +32,11 @@ pub(crate) fn resolve(
     let mut updates: Vec<ServicePlan> = Vec::new();
     for service in &mut stack.services {
         keep_shareable(service, cluster, diagnostics);
-        let Wanted { spec, origin, .. } = service;
+        let Wanted { spec, origin, is_skipped, .. } = service;
         let Some(name) = network_mode(spec).strip_prefix(CONTAINER_PREFIX) else { continue };
         let mut mode =
             cluster.service(&spec.name).map_or("", |it| network_mode(&it.spec)).to_owned();
-        match (!options.skipped.contains(&spec.name))
-            .then(|| find(client, cluster, &stack.name, name))
-        {
+        match (!*is_skipped).then(|| find(client, cluster, &stack.name, name)) {
             None => {}
             Some(Err(cause)) => origin.error(
                 diagnostics,
@@ -100,7 +98,7 @@ fn find<'a>(
 }
 
 fn keep_shareable(service: &mut Wanted, cluster: &Cluster, diagnostics: &mut Diagnostics) {
-    let Wanted { spec, origin, .. } = service;
+    let Wanted { spec, origin, is_skipped, .. } = service;
     let member = cluster.services.iter().map(|it| &it.spec).find(|it| {
         network_mode(it).strip_prefix(SERVICE_PREFIX) == Some(&spec.name)
             && stack_of(&it.labels) != stack_of(&spec.labels)
@@ -109,7 +107,8 @@ fn keep_shareable(service: &mut Wanted, cluster: &Cluster, diagnostics: &mut Dia
         cluster.service(&spec.name).is_some_and(|it| it.spec.labels.contains_key(LABEL_JOINED));
     if can_own(spec) && (was_joined || member.is_some()) {
         share(spec);
-    } else if let Some(member) = member.filter(|_| network_mode(spec) != SHAREABLE) {
+    } else if let Some(member) = member.filter(|_| !*is_skipped && network_mode(spec) != SHAREABLE)
+    {
         let message = format!(
             "service {} joins the network of this one, which so needs one replica and its own \
              network: remove that service first",

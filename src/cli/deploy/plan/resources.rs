@@ -17,7 +17,7 @@ use crate::model::standby::LEVEL;
 
 /// Over ssh, a relative bind names a file of the client. The node would mount an empty directory.
 pub(crate) fn reject_relative_binds(stack: &Stack, diagnostics: &mut Diagnostics) {
-    for service in &stack.services {
+    for service in stack.services.iter().filter(|it| !it.is_skipped) {
         for path in &service.local_paths {
             let message = format!(
                 "{} is on this machine, and the swarm is reached over ssh: use a config, a volume \
@@ -32,7 +32,7 @@ pub(crate) fn reject_relative_binds(stack: &Stack, diagnostics: &mut Diagnostics
 /// Warns of bind sources that this node lacks, if no node will create them.
 pub(crate) fn check_bind_sources(stack: &Stack, diagnostics: &mut Diagnostics) {
     let exists = |mount: &Mount| Path::new(&mount.source).try_exists().ok();
-    for service in &stack.services {
+    for service in stack.services.iter().filter(|it| !it.is_skipped) {
         let binds = mounts(&service.spec).iter().filter(|it| it.r#type == "bind");
         let binds = binds.filter(|it| ApiAccess::from_source(&it.source).is_none());
         for mount in binds.filter(|it| !it.source.contains("{{") && exists(it) == Some(false)) {
@@ -54,7 +54,7 @@ pub(crate) fn check_port_addresses(
     cluster: &Cluster,
     diagnostics: &mut Diagnostics,
 ) -> Result<(), CliError> {
-    for service in &stack.services {
+    for service in stack.services.iter().filter(|it| !it.is_skipped) {
         for port in service.spec.endpoint_spec.iter().flat_map(|it| &it.ports) {
             let Ok(ip) = port.host_ip.parse::<IpAddr>() else { continue };
             let is_known = ip.is_loopback()

@@ -43,8 +43,6 @@ pub(crate) struct ServicePlan {
     pub port_successor: Option<String>,
     /// The spec is written even if it is unchanged, because its last rollout failed.
     pub retry: bool,
-    /// The command does not name the service, so it is not written.
-    pub is_skipped: bool,
     /// The deploy copies edited files to its node, so it has to restart.
     pub has_new_files: bool,
     /// Changes when its container does. Dependents with `restart: true` store it.
@@ -118,8 +116,34 @@ pub(crate) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Returns `None` after recording an error.
-    pub(crate) fn plan(
+    /// Leaves out a service after recording its error, and a skipped one without that.
+    pub(crate) fn plan_all(
+        &mut self,
+        ctx: &mut Context,
+        desired: &[Wanted],
+        diagnostics: &mut Diagnostics,
+    ) -> Result<Vec<ServicePlan>, CliError> {
+        let mut plans = Vec::new();
+        for service in desired.iter().cloned() {
+            plans.extend(match service.is_skipped {
+                true => self.plan(ctx, service, &mut Diagnostics::default()).unwrap_or(None),
+                false => self.plan(ctx, service, diagnostics)?,
+            });
+        }
+        // A skipped dependency stays as it is deployed, so its dependents must not restart.
+        let watched = Vec::from_iter(
+            desired.iter().filter(|it| !it.is_skipped).flat_map(|it| &it.depends_on),
+        );
+        for plan in plans.iter_mut().filter(|it| it.desired.is_skipped) {
+            let is_watched = watched.iter().any(|it| it.restart && it.service == plan.name());
+            if let Some(current) = plan.current.as_ref().filter(|_| is_watched) {
+                plan.checksum = deployed_checksum(&ctx.client, &current.spec)?;
+            }
+        }
+        Ok(plans)
+    }
+
+    fn plan(
         &mut self,
         ctx: &mut Context,
         mut desired: Wanted,
@@ -150,7 +174,7 @@ impl Planner<'_> {
                 .labels
                 .extend(count.map(|it| (RECREATED.to_owned(), it.clone())));
         }
-        let registry_auth = match self.with_registry_auth {
+        let registry_auth = match self.with_registry_auth && !desired.is_skipped {
             true => registry_auth::header(image_of(&desired.spec))?,
             false => None,
         };
@@ -233,9 +257,15 @@ fn check(
 }
 
 /// Covers the container without IDs, which are not known before its first deploy.
-pub(crate) fn checksum(mut container: ContainerSpec) -> u32 {
+fn checksum(mut container: ContainerSpec) -> u32 {
     container.labels.remove(RECREATED);
     container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
     container.configs.iter_mut().for_each(|it| it.config_id.clear());
     crc32fast::hash(&serde_json::to_vec(&container).unwrap_or_default())
+}
+
+/// The value of [`ServicePlan::checksum`] for a spec from the cluster.
+pub(crate) fn deployed_checksum(client: &Client, spec: &ServiceSpec) -> Result<u32, CliError> {
+    let check: ServiceCheck = client.post_json("/skep/services/check", spec)?;
+    Ok(check.normalised_container.map_or(0, checksum))
 }

@@ -32,7 +32,7 @@ pub(crate) fn place(
             placement.constraints.push(ON_MANAGER.to_owned());
         }
         match obstacle {
-            _ if service.is_skipped => {}
+            _ if service.desired.is_skipped => {}
             None => notes.push(note(service.name(), access)),
             Some(obstacle) => {
                 let effect = "on a worker, the Docker socket shows only that node's containers";

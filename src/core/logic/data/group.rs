@@ -43,7 +43,8 @@ impl<'a> Group<'a> {
     ) -> Self {
         let mut group = Self { members: Vec::new(), names: Vec::new() };
         names.iter().for_each(|name| group.add_name(name));
-        let services = services.take_while(|_| !names.is_empty());
+        let services =
+            services.take_while(|_| !names.is_empty()).filter(|it| !is_finished_run(catalog, it));
         let services = Vec::from_iter(services.map(|it| (it, shared_data(&it.spec))));
         let mut next = 0;
         while let Some(name) = group.names.get(next).cloned() {
@@ -258,4 +259,12 @@ pub(crate) fn uses_copy(catalog: &Catalog<'_>, service: &Service, name: &str, id
         Some(claim) => claim.node == id,
         None => catalog.store.node(id).is_none_or(|it| meets_constraints(it, &service.spec.task)),
     }
+}
+
+/// An exited container of `compose run` must not tie its own mounts to the project's data.
+fn is_finished_run(catalog: &Catalog<'_>, service: &Service) -> bool {
+    let tasks = || catalog.store.tasks_of_service(service.id);
+    service.spec.kind().is_one_off()
+        && tasks().next().is_some()
+        && tasks().all(|task| task.status.state.is_terminal())
 }

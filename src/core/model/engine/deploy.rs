@@ -60,6 +60,8 @@ engine! {
             pin: String,
             /// The IDs of the nodes that its data and the constraints of its group allow.
             allowed_nodes: Vec<String>,
+            /// The volumes and host paths in which it can change data. Absent up to release 0.8.0.
+            written_data: Option<Vec<String>>,
             /// Says where it runs.
             note: String,
             /// Why the deploy must not go ahead.

@@ -6,6 +6,7 @@ use skep::base::id::{NodeId, TaskId};
 use skep::base::time::{Span, Time};
 use skep::logic::node::Node;
 use skep::logic::standby::io::Operation;
+use skep::model::engine::state::StandbyState;
 use skep::model::node::NodeState;
 use skep::model::standby::{Freshness, Goal, Phase, Standby};
 use skep::model::task::Task;
@@ -270,7 +271,7 @@ impl World {
     /// Whether every phase has ended, and every copy has caught up.
     pub(in crate::swarm) fn standbys_are_current(&self) -> bool {
         self.standbys.read_only.values().all(|it| it.end + DETECTION_DELAY < self.now)
-            && self.reference.store.standbys().iter().all(|it| it.state() == "current")
+            && self.reference.store.standbys().iter().all(|it| it.state() == StandbyState::Current)
             && self.standby_remedy().is_none()
     }
 }

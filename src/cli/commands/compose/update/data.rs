@@ -4,21 +4,20 @@ use std::time::Instant;
 
 use super::change::edit_labels;
 use super::monitor::pause;
-use crate::base::collections::BTreeSet;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::args::standby::Restore;
 use crate::cli::client::{Client, encode};
 use crate::cli::commands::standby;
 use crate::cli::context::Context;
-use crate::cli::deploy::spec::mounts;
+use crate::cli::deploy::plan;
+use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age::now_micros;
-use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::service::Service;
 use crate::model::engine::standby::{RestorePoint, Standby};
 use crate::model::engine::state::StandbyState;
 use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::host_path::may_hold_data;
 use crate::model::local_data::contains;
-use crate::model::protocol::delivery::clean_path;
 use crate::model::restore_point::Reason;
 use crate::model::update_labels::RestorePoints;
 use crate::model::volume::{argument, describe};
@@ -26,23 +25,25 @@ use crate::model::volume::{argument, describe};
 /// Longer than the leader tries to create a restore point.
 const POINT_TIMEOUT_SECS: u64 = 150;
 
-/// The volumes and bind sources that the service can write to, including its image's volumes.
-pub(super) fn written_by(spec: &ServiceSpec, all: &ClusterVolumeList) -> Vec<String> {
-    let is_read_only = |name: &String| {
-        let mut uses = mounts(spec).iter().filter(|mount| mount.source == *name).peekable();
-        uses.peek().is_some() && uses.all(|mount| mount.read_only)
+/// Asks the manager for the data that each service can change, by the service's name.
+pub(super) fn written(
+    client: &Client,
+    services: &[Service],
+) -> Result<BTreeMap<String, Vec<String>>, CliError> {
+    let plan_service = |service: &Service| {
+        let mut plan = ServicePlan::default();
+        (plan.desired.spec, plan.desired.is_skipped) = (service.spec.clone(), true);
+        plan
     };
-    let volumes = all
-        .volumes
+    let plans = Vec::from_iter(services.iter().map(plan_service));
+    let answers = plan::data::fetch(client, &plans, &<_>::default())?.services;
+    let data = services
         .iter()
-        .filter(|volume| volume.services.contains(&spec.name) && !is_read_only(&volume.name));
-    let binds = mounts(spec)
-        .iter()
-        .filter(|mount| mount.r#type == "bind" && !mount.read_only && may_hold_data(&mount.source));
-    volumes
-        .map(|volume| volume.name.clone())
-        .chain(binds.map(|mount| clean_path(&mount.source)))
-        .collect()
+        .zip(answers)
+        .map(|(it, plan)| Some((it.spec.name.clone(), plan.written_data?)));
+    data.collect::<Option<_>>().ok_or_else(|| {
+        plain("the manager runs an older release: upgrade it, or update with its own skep")
+    })
 }
 
 /// Chooses a current standby for each of `data` that no standby excludes. It prefers those in

@@ -8,14 +8,14 @@ use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::deploy::plan;
 use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
-use crate::cli::deploy::plan::services::{ServicePlan, checksum};
+use crate::cli::deploy::plan::services::{ServicePlan, deployed_checksum};
 use crate::cli::deploy::plan::update_state::has_failed_image;
-use crate::cli::deploy::select::closure;
 use crate::cli::deploy::spec::{dependencies, image_of, key_of};
 use crate::cli::deploy::wait::is_idle;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
 use crate::cli::images::copy_pin;
+use crate::compose::project::closure;
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::volume::ClusterVolumeList;
 use crate::model::image::reference::strip_digest;
@@ -26,7 +26,7 @@ pub(super) fn changes(
     before: &Snapshot,
     ctx: &mut Context,
 ) -> Result<Vec<Change>, CliError> {
-    let volumes = ctx.client.get("/skep/volumes")?;
+    let written = data::written(&ctx.client, &before.services)?;
     let mut planner = Planner {
         args,
         before,
@@ -39,8 +39,7 @@ pub(super) fn changes(
     for (_, index) in BTreeSet::from_iter(before.services.iter().enumerate().map(rank)) {
         let service = &before.services[index];
         let needs = needs(before, service);
-        let needed = before.services.iter().filter(|other| needs.contains(&other.spec.name));
-        let data = needed.flat_map(|other| data::written_by(&other.spec, &volumes)).collect();
+        let data = needs.iter().filter_map(|name| written.get(name)).flatten().cloned().collect();
         planner.add(service, Change::new(service, needs, data), ctx)?;
     }
     // A dry run also shows whether later updates would lack a standby.
@@ -202,8 +201,7 @@ impl Planner<'_> {
         {
             let specs = changed(&spec.name).map_or([spec; 2], |other| [&other.old, &other.new]);
             for (sum, spec) in sums.iter_mut().zip(specs) {
-                *sum =
-                    sum.wrapping_add(check(client, spec)?.normalised_container.map_or(0, checksum));
+                *sum = sum.wrapping_add(deployed_checksum(client, spec)?);
             }
         }
         for (sum, spec) in sums.iter().zip([&mut change.old, &mut change.new]) {
@@ -229,8 +227,8 @@ fn check_volumes(client: &Client, old: &ServiceSpec, new: &ServiceSpec) -> Resul
         let plan = plan.services.pop().unwrap_or_default();
         Ok([plan.errors, plan.warnings].concat())
     };
-    let (mut paths, all) =
-        (check(client, new)?.image_volumes, client.get::<ClusterVolumeList>("/skep/volumes")?);
+    let mut paths = client.post_json::<ServiceCheck>("/skep/services/check", new)?.image_volumes;
+    let all: ClusterVolumeList = client.get("/skep/volumes")?;
     let found = problems(paths.clone())?;
     // The problems that remain with only the paths that the service already keeps are not new.
     paths.retain(|path| {
@@ -248,10 +246,6 @@ fn check_volumes(client: &Client, old: &ServiceSpec, new: &ServiceSpec) -> Resul
         ))),
         None => Ok(()),
     }
-}
-
-fn check(client: &Client, spec: &ServiceSpec) -> Result<ServiceCheck, CliError> {
-    client.post_json("/skep/services/check", spec)
 }
 
 /// The value of [`Change::needs`].

@@ -1,22 +1,40 @@
 //! Tests of convergence detection and progress lines.
 
 use super::*;
+use crate::cli::tasks::observe;
 use crate::model::engine::Empty;
+use crate::model::engine::node::Node;
 use crate::model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateStatus};
+use crate::model::node::NodeState;
 
-fn replicated(replicas: u64, states: &[&str]) -> ServiceSnapshot {
-    let mut snapshot = ServiceSnapshot::default();
-    "svc".clone_into(&mut snapshot.service.id);
+/// What the daemon returns in one poll.
+#[derive(Clone, Default)]
+struct Responses {
+    service: Service,
+    tasks: Vec<Task>,
+    nodes: Vec<Node>,
+    failed: Option<Task>,
+}
+
+impl Watch {
+    fn poll(&mut self, now: u64, responses: &Responses) -> Option<WaitOutcome> {
+        let Responses { service, tasks, nodes, failed } = responses.clone();
+        self.step(now, &ServiceSnapshot { service, tasks: observe(tasks, &nodes), failed })
+    }
+}
+
+fn replicated(replicas: u64, states: &[&str]) -> Responses {
+    let mut snapshot = Responses::default();
     snapshot.service.spec.mode.replicated = Some(ReplicatedService { replicas: Some(replicas) });
     for (index, state) in states.iter().enumerate() {
         let mut task = Task { slot: index as u64 + 1, ..Task::default() };
-        "running".clone_into(&mut task.desired_state);
+        task.desired_state = TaskState::Running;
         match state.strip_prefix("error ") {
             Some(error) => {
                 error.clone_into(&mut task.status.err);
-                "rejected".clone_into(&mut task.status.state);
+                task.status.state = TaskState::Rejected;
             }
-            None => (*state).clone_into(&mut task.status.state),
+            None => task.status.state = TaskState::from_name(state).unwrap(),
         }
         snapshot.tasks.push(task);
     }
@@ -30,18 +48,18 @@ fn piped_output(watch: &Watch) -> String {
 #[test]
 fn a_service_converges_after_five_stable_seconds() {
     let mut watch = Watch::new("svc");
-    assert_eq!(watch.step(0, &replicated(2, &[])), None);
+    assert_eq!(watch.poll(0, &replicated(2, &[])), None);
     assert_eq!(piped_output(&watch), "overall progress: 0 out of 2 tasks|1/2:  |2/2:  ");
-    assert_eq!(watch.step(200, &replicated(2, &["running", "starting"])), None);
+    assert_eq!(watch.poll(200, &replicated(2, &["running", "starting"])), None);
     assert_eq!(piped_output(&watch), "overall progress: 1 out of 2 tasks");
     let both = replicated(2, &["running", "running"]);
-    assert_eq!(watch.step(400, &both), None);
+    assert_eq!(watch.poll(400, &both), None);
     let waiting = "overall progress: 2 out of 2 tasks|verify: Waiting 5 seconds to verify that \
                    tasks are stable...";
     assert_eq!(piped_output(&watch), waiting);
-    assert_eq!(watch.step(4_500, &both), None);
+    assert_eq!(watch.poll(4_500, &both), None);
     assert!(piped_output(&watch).contains("Waiting 1 seconds"));
-    assert_eq!(watch.step(5_400, &both), Some(WaitOutcome::Converged));
+    assert_eq!(watch.poll(5_400, &both), Some(WaitOutcome::Converged));
     assert_eq!(
         piped_output(&watch),
         "overall progress: 2 out of 2 tasks|verify: Service svc converged"
@@ -56,46 +74,46 @@ fn a_job_converges_when_all_tasks_complete() {
         replicated_job: Some(ReplicatedJob { max_concurrent: Some(2), total_completions: Some(3) }),
         ..ServiceMode::default()
     };
-    assert_eq!(watch.step(0, &job), None);
+    assert_eq!(watch.poll(0, &job), None);
     let expected = "job progress: 1 out of 3 complete|active tasks: 1 out of 2 tasks|3/3: exit";
     assert_eq!(piped_output(&watch), expected);
     // The failed task is replaced in its slot.
     let next = Task { created_at: "2026-01-01T00:00:00Z".to_owned(), ..job.tasks[2].clone() };
     job.tasks.push(next);
     for task in &mut job.tasks[1..] {
-        "complete".clone_into(&mut task.status.state);
+        task.status.state = TaskState::Complete;
     }
-    "failed".clone_into(&mut job.tasks[2].status.state);
-    assert_eq!(watch.step(200, &job), Some(WaitOutcome::Converged));
+    job.tasks[2].status.state = TaskState::Failed;
+    assert_eq!(watch.poll(200, &job), Some(WaitOutcome::Converged));
     let expected = "job progress: 3 out of 3 complete|active tasks: 0 out of 0 tasks|job complete";
     assert_eq!(piped_output(&watch), expected);
 
     let mut watch = Watch::new("svc");
     job.service.spec.mode =
         ServiceMode { global_job: Some(Empty::default()), ..ServiceMode::default() };
-    assert_eq!(watch.step(0, &ServiceSnapshot { tasks: Vec::new(), ..job.clone() }), None);
+    assert_eq!(watch.poll(0, &Responses { tasks: Vec::new(), ..job.clone() }), None);
     assert_eq!(piped_output(&watch), "job progress: waiting for tasks");
     job.tasks.truncate(2);
     "n1".clone_into(&mut job.tasks[0].node_id);
-    assert_eq!(watch.step(200, &job), Some(WaitOutcome::Converged));
+    assert_eq!(watch.poll(200, &job), Some(WaitOutcome::Converged));
 }
 
 #[test]
 fn a_failure_restarts_the_monitor_period() {
     let mut watch = Watch::new("svc");
-    watch.step(0, &replicated(1, &["running"]));
-    assert_eq!(watch.step(4_000, &replicated(1, &["ready"])), None);
+    watch.poll(0, &replicated(1, &["running"]));
+    assert_eq!(watch.poll(4_000, &replicated(1, &["ready"])), None);
     assert!(piped_output(&watch).contains("verify: Detected task failure"));
-    watch.step(5_000, &replicated(1, &["running"]));
-    assert_eq!(watch.step(9_900, &replicated(1, &["running"])), None);
-    assert_eq!(watch.step(10_000, &replicated(1, &["running"])), Some(WaitOutcome::Converged));
+    watch.poll(5_000, &replicated(1, &["running"]));
+    assert_eq!(watch.poll(9_900, &replicated(1, &["running"])), None);
+    assert_eq!(watch.poll(10_000, &replicated(1, &["running"])), Some(WaitOutcome::Converged));
 }
 
 #[test]
 fn errors_are_shown_and_truncated() {
     let mut watch = Watch::new("svc");
     let long = format!("error {}", "x".repeat(100));
-    watch.step(0, &replicated(2, &["error No such image: a:1", &long]));
+    watch.poll(0, &replicated(2, &["error No such image: a:1", &long]));
     let truncated = format!("1/2: No such image: a:1|2/2: {}...", "x".repeat(72));
     assert_eq!(piped_output(&watch), format!("overall progress: 0 out of 2 tasks|{truncated}"));
 }
@@ -104,25 +122,25 @@ fn errors_are_shown_and_truncated() {
 fn a_replacement_task_shows_the_previous_error() {
     let mut snapshot = replicated(1, &["ready"]);
     let mut before = Task { slot: 1, ..Task::default() };
-    "shutdown".clone_into(&mut before.desired_state);
-    "failed".clone_into(&mut before.status.state);
+    before.desired_state = TaskState::Shutdown;
+    before.status.state = TaskState::Failed;
     "task: non-zero exit (3)".clone_into(&mut before.status.err);
     snapshot.tasks.push(before);
     let mut watch = Watch::new("svc");
-    watch.step(0, &snapshot);
+    watch.poll(0, &snapshot);
     assert_eq!(
         piped_output(&watch),
         "overall progress: 0 out of 1 tasks|1/1: task: non-zero exit (3)"
     );
-    "running".clone_into(&mut snapshot.tasks[0].status.state);
-    watch.step(0, &snapshot);
+    snapshot.tasks[0].status.state = TaskState::Running;
+    watch.poll(0, &snapshot);
     assert!(piped_output(&watch).starts_with("overall progress: 1 out of 1 tasks|verify"));
 }
 
 #[test]
 fn progress_bars_match_docker() {
     let mut watch = Watch::new("svc");
-    watch.step(0, &replicated(3, &["running", "ready", "starting"]));
+    watch.poll(0, &replicated(3, &["running", "ready", "starting"]));
     let lines = watch.lines(true, 80);
     assert_eq!(lines[1], "1/3: running   [==================================================>]");
     assert_eq!(lines[2], "2/3: ready     [======================================>            ]");
@@ -133,31 +151,31 @@ fn progress_bars_match_docker() {
 #[test]
 fn zero_replicas_and_many_replicas() {
     let mut watch = Watch::new("svc");
-    watch.step(0, &replicated(0, &[]));
+    watch.poll(0, &replicated(0, &[]));
     assert!(
         piped_output(&watch).starts_with("overall progress: 0 out of 0 tasks|verify: Waiting 5")
     );
-    watch.step(0, &replicated(21, &[]));
+    watch.poll(0, &replicated(21, &[]));
     assert_eq!(watch.task_lines.len(), 0);
 }
 
 #[test]
 fn a_global_service_waits_for_its_nodes() {
-    let mut snapshot = ServiceSnapshot::default();
+    let mut snapshot = Responses::default();
     snapshot.service.spec.mode = ServiceMode { global: Some(Empty {}), ..ServiceMode::default() };
     let mut watch = Watch::new("svc");
-    assert_eq!(watch.step(0, &snapshot), None);
+    assert_eq!(watch.poll(0, &snapshot), None);
     assert_eq!(piped_output(&watch), "overall progress: waiting for new tasks");
     for node in ["aaaaaaaaaaaaaaaa", "bbbbbbbbbbbbbbbb"] {
         let mut task = Task { node_id: node.to_owned(), ..Task::default() };
-        "running".clone_into(&mut task.desired_state);
-        "running".clone_into(&mut task.status.state);
+        task.desired_state = TaskState::Running;
+        task.status.state = TaskState::Running;
         snapshot.tasks.push(task);
     }
     let mut down = Node { id: "bbbbbbbbbbbbbbbb".to_owned(), ..Node::default() };
-    "down".clone_into(&mut down.status.state);
+    down.status.state = NodeState::Down;
     snapshot.nodes.push(down);
-    watch.step(0, &snapshot);
+    watch.poll(0, &snapshot);
     assert!(watch.lines(true, 80)[0].ends_with("1 out of 1 tasks"));
     assert!(watch.lines(true, 80)[1].starts_with("aaaaaaaaaaaa: running "));
 }
@@ -167,24 +185,24 @@ fn update_status_determines_the_outcome() {
     let status = |state: &str, message: &str| {
         let mut snapshot = replicated(1, &["running"]);
         snapshot.service.update_status = Some(UpdateStatus {
-            state: state.to_owned(),
+            state: UpdateState::from_name(state).unwrap(),
             message: message.to_owned(),
             ..UpdateStatus::default()
         });
         snapshot
     };
     let mut watch = Watch::new("svc");
-    assert_eq!(watch.step(0, &status("completed", "")), None, "status of an earlier update");
-    assert_eq!(watch.step(0, &status("updating", "")), None);
-    assert_eq!(watch.step(0, &status("completed", "")), Some(WaitOutcome::Converged));
+    assert_eq!(watch.poll(0, &status("completed", "")), None, "status of an earlier update");
+    assert_eq!(watch.poll(0, &status("updating", "")), None);
+    assert_eq!(watch.poll(0, &status("completed", "")), Some(WaitOutcome::Converged));
     let mut watch = Watch::new("svc");
     let reason = "service update paused: task x failed".to_owned();
     assert_eq!(
-        watch.step(0, &status("paused", "task x failed")),
+        watch.poll(0, &status("paused", "task x failed")),
         Some(WaitOutcome::Failed(reason))
     );
     let mut watch = Watch::new("svc");
-    watch.step(0, &status("rollback_started", "manually requested rollback"));
+    watch.poll(0, &status("rollback_started", "manually requested rollback"));
     let text = piped_output(&watch);
     assert!(
         text.starts_with("rollback: manually requested rollback|overall progress: rolling back")
@@ -202,7 +220,7 @@ fn creation_times_are_compared_numerically() {
         error.clone_into(&mut task.status.err);
     }
     let mut watch = Watch::new("svc");
-    watch.step(0, &snapshot);
+    watch.poll(0, &snapshot);
     assert!(piped_output(&watch).contains("1/1: newer"), "{}", piped_output(&watch));
 }
 
@@ -213,16 +231,16 @@ fn a_quiet_wait_reports_each_new_error_once() {
     for task in &mut snapshot.tasks {
         task.id = task.slot.to_string();
     }
-    "shutdown".clone_into(&mut snapshot.tasks[0].desired_state);
+    snapshot.tasks[0].desired_state = TaskState::Shutdown;
     "no suitable node".clone_into(&mut snapshot.tasks[2].status.err);
     let (mut quiet, mut verbose) = (Watch::new("db"), Watch::new("db"));
-    let mut messages = |now, snapshot: &ServiceSnapshot| {
-        assert_eq!((quiet.step(now, snapshot), verbose.step(now, snapshot)), (None, None));
+    let mut messages = |now, snapshot: &Responses| {
+        assert_eq!((quiet.poll(now, snapshot), verbose.poll(now, snapshot)), (None, None));
         assert_eq!(verbose.take_messages(false), [""; 0], "the progress lines show them");
         quiet.take_messages(true)
     };
     assert_eq!(messages(0, &snapshot), [""; 0]);
-    "rejected".clone_into(&mut snapshot.tasks[1].status.state);
+    snapshot.tasks[1].status.state = TaskState::Rejected;
     "disk is full".clone_into(&mut snapshot.tasks[1].status.err);
     assert_eq!(messages(200, &snapshot), ["task db.2 was rejected: disk is full"]);
     assert_eq!(messages(2_000, &snapshot), ["task db.3 is pending: no suitable node"]);
@@ -235,13 +253,22 @@ fn a_rollback_reports_the_failure_that_caused_it() {
     "db".clone_into(&mut snapshot.service.spec.name);
     snapshot.failed = replicated(1, &["error bad\x1b"]).tasks.pop();
     snapshot.service.update_status = Some(UpdateStatus {
-        state: "rollback_started".to_owned(),
+        state: UpdateState::RollbackStarted,
         message: "update rolled back".to_owned(),
         ..UpdateStatus::default()
     });
     let mut watch = Watch::new("db");
     for expected in [&[r"task db.1 was rejected: bad\u001b"][..], &[]] {
-        watch.step(0, &snapshot);
+        watch.poll(0, &snapshot);
         assert_eq!(watch.take_messages(false), expected);
     }
+}
+
+#[test]
+fn a_task_without_a_process_does_not_count_as_running() {
+    let mut rebooted = replicated(1, &["running"]);
+    rebooted.tasks[0].status.container_status = Some(<_>::default());
+    let mut watch = Watch::new("svc");
+    assert_eq!([0, 9_000].map(|now| watch.poll(now, &rebooted)), [None, None]);
+    assert_eq!(piped_output(&watch), "overall progress: 0 out of 1 tasks");
 }

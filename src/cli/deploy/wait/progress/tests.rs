@@ -1,8 +1,11 @@
 //! When a service counts as converged or failed.
 
 use super::*;
+use crate::cli::tasks::observe;
 use crate::model::engine::service::{ReplicatedService, UpdateStatus};
 use crate::model::engine::task::RestartPolicy;
+use crate::model::engine::task::Task;
+use crate::model::node::NodeState;
 
 /// Feeds a written service with one replica the snapshots `SECOND: TASK…`, where a task is
 /// `ID=STATE[=ERROR]` and `update=STATE` sets the update status. Returns the outcome after each.
@@ -21,13 +24,14 @@ fn outcomes(restart: &str, snapshots: &[&str]) -> Vec<String> {
             let (id, state) = (parts.next().unwrap(), parts.next().unwrap());
             let detail = parts.next().unwrap_or_default();
             if id == "update" {
+                let state = UpdateState::from_name(&state).unwrap();
                 let status = UpdateStatus { state, message: detail, ..UpdateStatus::default() };
                 service.update_status = Some(status);
                 continue;
             }
             let mut task = Task { id, slot: 1, ..Task::default() };
-            (task.status.state, task.status.err) = (state, detail);
-            snapshot.tasks.push(task);
+            (task.status.state, task.status.err) = (TaskState::from_name(&state).unwrap(), detail);
+            snapshot.tasks.push(ObservedTask::new(task, None));
         }
         progress.step(second.parse::<u64>().unwrap() * 1_000, &service, &snapshot);
         match (&progress.failure, progress.converged) {
@@ -46,7 +50,7 @@ fn a_service_converges_or_fails_with_the_cause() {
     let cases: [(&str, &[&str], &[&str]); 10] = [
         (
             "any",
-            &["0: update=none", "15: update=none"],
+            &["0: update=completed", "15: update=completed"],
             &["waiting", "no node can run the service"],
         ),
         (
@@ -98,17 +102,15 @@ fn a_service_converges_or_fails_with_the_cause() {
 #[test]
 fn a_task_on_a_down_node_gets_a_remedy_until_it_has_a_replacement() {
     let mut node = crate::model::engine::node::Node { id: "2".into(), ..<_>::default() };
-    (node.status.state, node.description.hostname) = ("down".into(), "pi2".into());
+    (node.status.state, node.description.hostname) = (NodeState::Down, "pi2".into());
     let task = |node: &str| Task {
         slot: 1,
         node_id: node.into(),
-        desired_state: "running".into(),
+        desired_state: TaskState::Running,
         ..Task::default()
     };
-    for (mut tasks, end) in
-        [(vec![task("2")], "drain pi2'"), (vec![task("2"), task("")], "is down")]
-    {
-        correct_states(&mut tasks, std::slice::from_ref(&node));
+    for (tasks, end) in [(vec![task("2")], "drain pi2'"), (vec![task("2"), task("")], "is down")] {
+        let tasks = observe(tasks, std::slice::from_ref(&node));
         assert!(tasks[0].status.err.ends_with(end), "{}", tasks[0].status.err);
     }
 }
@@ -117,7 +119,7 @@ fn a_task_on_a_down_node_gets_a_remedy_until_it_has_a_replacement() {
 fn an_update_without_new_tasks_fails_with_the_error_of_an_old_one() {
     for (error, failure) in [("", None), ("full", Some("task .1 is running: full"))] {
         let mut task = Task { slot: 1, ..Task::default() };
-        (task.status.state, task.status.err) = ("running".into(), error.into());
+        (task.status.state, task.status.err) = (TaskState::Running, error.into());
         let snapshot = Snapshot { outdated: vec![task], ..Snapshot::default() };
         let mut progress = Progress::new(Goal::Started, true, None, &snapshot);
         for now in [0, PENDING_TIMEOUT_MILLIS] {

@@ -23,7 +23,8 @@ mod writers;
 
 use std::cell::RefCell;
 
-use self::service::{Definition, Planned};
+use self::place::Placement;
+use self::service::{Definition, Planned, Source};
 use super::Catalog;
 use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
@@ -85,23 +86,39 @@ impl<'a> Planner<'a> {
         let subnet_conflict = self.subnet_conflict().unwrap_or_default();
         let mut plan = DeployPlan { subnet_conflict, ..DeployPlan::default() };
         for placement in self.place_groups() {
+            self.excuse_bystanders(&placement);
             self.check_detached(&placement);
             self.check_first_use(&placement);
             self.bring_binds(&placement, &mut plan);
             self.report_placement(&placement);
         }
-        // A skipped service is checked too: another one could create its misspelt volume.
         for service in self.services.iter().filter(|it| !it.kind().is_one_off()) {
             self.check_changes(service);
             self.check_mounts(service);
             self.check_writers(service);
             self.keep_global_pin(service);
             plan.claims.extend(self.obsolete_claims(service));
+            service.result.borrow_mut().written_data = Some(service.new.written_data(self.catalog));
         }
         // A claim replaces a stale one of the same service, which must not be dropped afterwards.
         plan.claims.sort_by_key(|claim| !claim.node_id.is_empty());
         plan.services = self.services.into_iter().map(|it| it.result.into_inner()).collect();
         plan
+    }
+
+    /// A skipped service refuses the deploy only if its group has no node, or if the deploy would
+    /// create one of its volumes or binds. That may be a misspelt one, which then hides its data.
+    fn excuse_bystanders(&self, placement: &Placement<'_>) {
+        let written = || self.services.iter().filter(|it| !it.context.is_skipped);
+        for service in placement.members.iter().filter(|it| it.context.is_skipped) {
+            let is_created = |source: &Source<'_>| {
+                written().any(|it| it.new.mounts(&source.name) && self.starts_empty(it, source))
+            };
+            service.is_bystander.set(!service.new.sources().iter().any(is_created));
+            if placement.members.iter().all(|it| it.context.is_skipped) {
+                service.result.borrow_mut().errors.clear();
+            }
+        }
     }
 
     /// What a deploy would find about an update or a rollback of one service, as warnings.

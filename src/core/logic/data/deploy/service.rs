@@ -1,15 +1,18 @@
 //! The old and new definitions of a service in a deploy, and what they mount.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::base::id::{NodeId, ServiceId};
 use crate::logic::data::group::{Member, all_slots};
-use crate::logic::data::{Catalog, NamedMount, image_volumes, named_mounts, sample_task};
+use crate::logic::data::{
+    Catalog, NamedMount, image_volumes, named_mounts, sample_task, writes_data_to,
+};
 use crate::logic::scheduler::meets_constraints;
 use crate::model::engine::deploy::{MountContext, ServiceDataPlan};
+use crate::model::host_path::may_hold_data;
 use crate::model::kind::ServiceKind;
 use crate::model::local_data::DataLabels;
 use crate::model::protocol::delivery::clean_path;
@@ -93,6 +96,20 @@ impl<'a> Definition<'a> {
         DataLabels::read(&self.spec().labels).binds.iter().any(|it| it == path)
     }
 
+    /// The volumes and host paths in which its tasks can change data, wherever those are stored.
+    pub(super) fn written_data(&self, catalog: &Catalog<'_>) -> Vec<String> {
+        let mut names = BTreeSet::new();
+        for slot in all_slots(catalog, &self.service) {
+            let task = image_volumes::next_task(catalog, &self.service, slot);
+            let volumes = named_mounts(&task.spec).filter(NamedMount::is_writable);
+            names.extend(volumes.map(|it| it.name_for(&task)));
+        }
+        let binds =
+            self.task.spec.container.mounts.iter().filter(|it| it.driver_options.is_empty());
+        let paths = binds.filter_map(Mount::host_path).filter(|it| may_hold_data(it));
+        names.into_iter().chain(paths.filter(|it| writes_data_to(&self.task.spec, it))).collect()
+    }
+
     /// The volumes on a node's disk that all replicas mount.
     pub(super) fn volumes(&self) -> BTreeSet<String> {
         self.common_volumes(&|mount| mount.pins(SINGLE))
@@ -135,6 +152,8 @@ pub(super) struct Planned<'a> {
     /// The host paths that it claims, sorted.
     pub binds: Vec<String>,
     pub result: RefCell<ServiceDataPlan>,
+    /// The deploy changes neither the service nor its data, so no problem of it refuses the deploy.
+    pub is_bystander: Cell<bool>,
 }
 
 impl<'a> Planned<'a> {
@@ -168,7 +187,8 @@ impl<'a> Planned<'a> {
             new.task.spec.container.mounts.extend(mount);
         }
         let old = current.map(|service| Definition::of(catalog, service));
-        Self { new, old, context, eligible, binds: Vec::new(), result: RefCell::default() }
+        let (binds, result, is_bystander) = Default::default();
+        Self { new, old, context, eligible, binds, result, is_bystander }
     }
 
     /// Also labels the new definition, so that the rules see its binds.
@@ -225,7 +245,10 @@ impl<'a> Planned<'a> {
     /// Refuses the deploy. Only the first cause is reported, because it often explains the others.
     pub(super) fn refuse(&self, message: &str) {
         let errors = &mut self.result.borrow_mut().errors;
-        errors.extend(errors.is_empty().then(|| escape::single_line(message).into_owned()));
+        errors.extend(
+            (errors.is_empty() && !self.is_bystander.get())
+                .then(|| escape::single_line(message).into_owned()),
+        );
     }
 
     pub(super) fn warn(&self, message: &str) {

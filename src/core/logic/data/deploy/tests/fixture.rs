@@ -83,7 +83,9 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
                 path_in_container: String::new(),
                 permissions: String::new(),
             }),
-            ["once"] => drop(spec.labels.insert(ONE_OFF.into(), "True".into())),
+            ["once"] => {
+                spec.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|it| (it.into(), "True".into())))
+            }
             ["skipped"] => context.is_skipped = true,
             ["job"] => spec.mode = JOB,
             ["scheduled"] => (spec.mode, spec.schedule) = (JOB, fixture::schedule("@daily")),

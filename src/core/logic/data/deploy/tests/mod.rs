@@ -394,6 +394,33 @@ fn a_skipped_service_claims_its_binds_only_for_its_group() {
 }
 
 #[test]
+fn a_skipped_service_refuses_a_deploy_only_for_data_that_the_deploy_creates() {
+    let facts = "runs n2 b old:/b, claim old n2 b, copy old n2, content old n2";
+    for (file, is_refused) in [
+        ("a v, b typo:/b", true),
+        ("a v, b typo:/b skipped", false),
+        ("a v, b v typo:/b skipped", false),
+        ("a typo, b typo:/b skipped", true),
+    ] {
+        let services = deploy(file, facts).plan.services;
+        let errors = Vec::from_iter(services.into_iter().flat_map(|it| it.errors)).concat();
+        assert_eq!(errors.contains("would start empty"), is_refused, "{file}: {errors}");
+    }
+}
+
+#[test]
+fn written_data_is_what_a_new_image_could_migrate() {
+    for (file, expected) in [
+        ("a v:/v any:/any nfs:/nfs ./data:/data", "any nfs v /p/data"),
+        ("a v:ro ./data:/data:ro ./Caddyfile:/c /var/run/docker.sock:/s", ""),
+        ("a own:/d replicas:2", "a_d_1 a_d_2"),
+    ] {
+        let written = deploy(file, "").plan.services.remove(0).written_data;
+        assert_eq!(written.unwrap().join(" "), expected, "{file}");
+    }
+}
+
+#[test]
 fn a_service_with_data_in_an_image_volume_does_not_become_a_job() {
     for (status, message) in [("content", "E mount 'a_data_1:/data'"), ("empty", "")] {
         let facts = format!("runs n2 a, image a_data_1 n2 a, {status} a_data_1 n2");
