@@ -5,6 +5,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Once;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -33,6 +34,14 @@ const DATA_ROOT_0_7: &str = "tests/data/released/data-root-0.7.0.tar.gz";
 const STANDBY_ROOT_0_7: &str = "tests/data/released/standby-root-0.7.0.tar.gz";
 
 const BACKUP_0_7: &str = "tests/data/released/backup-0.7.0.skep";
+
+/// Has the same, and the Compose project `shop`, whose files the manager stores. Its service
+/// `worker` is stopped, and the update of `app` is unfinished.
+const DATA_ROOT_0_8: &str = "tests/data/released/data-root-0.8.0.tar.gz";
+
+const STANDBY_ROOT_0_8: &str = "tests/data/released/standby-root-0.8.0.tar.gz";
+
+const BACKUP_0_8: &str = "tests/data/released/backup-0.8.0.skep";
 
 fn extract(archive: &str, dir: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
@@ -119,6 +128,11 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
 /// Runs `test` on a node with a recorded data root. The stack was deployed from `/srv/project`, so
 /// the test gets a mount namespace in which `/srv` is the node's directory.
 fn with_data_root(archive: &str, test: impl FnOnce(Node) + Send) {
+    // The Compose projects mount this copy. A second write would fail while a container runs it.
+    static COPY_BUSYBOX: Once = Once::new();
+    COPY_BUSYBOX.call_once(|| {
+        fs::copy("/bin/busybox", "/run/busybox").unwrap();
+    });
     let run = || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let none = None::<&str>;
@@ -182,18 +196,32 @@ fn wait_for_day(node: &Node, day: usize) {
 
 #[test]
 fn a_cluster_of_0_7_keeps_its_standby_and_its_history() {
-    fs::copy("/bin/busybox", "/run/busybox").unwrap();
-    with_data_root(DATA_ROOT_0_7, |manager| {
-        let worker = Node::start_prepared(&[], |dir| extract(STANDBY_ROOT_0_7, dir));
+    assert_standby_is_intact(DATA_ROOT_0_7, STANDBY_ROOT_0_7, |manager| {
+        assert_stack_is_intact(manager, "0.7.0", 12);
+        assert_eq!(stored_level::required(&manager.data_root()), 10, "a rollback is possible");
+    });
+}
+
+#[test]
+fn a_cluster_of_0_8_keeps_its_standby_and_its_history() {
+    assert_standby_is_intact(DATA_ROOT_0_8, STANDBY_ROOT_0_8, |manager| {
+        assert_stack_is_intact(manager, "0.8.0", 15);
+        assert_eq!(stored_level::required(&manager.data_root()), 11, "a rollback is possible");
+    });
+}
+
+/// Starts a recorded manager and its worker, calls `check_manager`, and reads each restore point.
+fn assert_standby_is_intact(data_root: &str, standby_root: &str, check_manager: fn(&Node)) {
+    with_data_root(data_root, |manager| {
+        let worker = Node::start_prepared(&[], |dir| extract(standby_root, dir));
         let cluster = Cluster::from_nodes(vec![manager, worker]);
         let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
         for (node, address) in [(manager, "10.9.1.1/24"), (worker, "10.9.1.2/24")] {
             run_checked(node.command("ip").args(["address", "add", address, "dev", "eth0"]));
         }
         wait_for_day(manager, 3);
-        assert_stack_is_intact(manager, "0.7.0", 12);
+        check_manager(manager);
         manager.wait_running("kept_sidecar", 1);
-        assert_eq!(stored_level::required(&manager.data_root()), 10, "a rollback is possible");
         manager.wait("a round", || {
             let standby = &manager.api("/skep/standbys")[0];
             (standby["State"] == "current" && standby["LastRound"].is_object()).then_some(())
@@ -220,24 +248,98 @@ fn a_cluster_of_0_7_keeps_its_standby_and_its_history() {
 }
 
 #[test]
-fn a_standby_of_0_7_is_readable_without_its_manager() {
-    let node = Node::start_prepared(&[], |dir| extract(STANDBY_ROOT_0_7, dir));
-    node.ok(&["volume", "restore", "--node", "self", "--into", "rescued", "kept_rows"]);
-    assert_rows_of_day(&node, "rescued", 3);
+fn released_standbys_are_readable_without_their_manager() {
+    for standby_root in [STANDBY_ROOT_0_7, STANDBY_ROOT_0_8] {
+        let node = Node::start_prepared(&[], |dir| extract(standby_root, dir));
+        node.ok(&["volume", "restore", "--node", "self", "--into", "rescued", "kept_rows"]);
+        assert_rows_of_day(&node, "rescued", 3);
+    }
 }
 
 #[test]
-fn a_volume_archive_of_0_7_imports() {
+fn released_volume_archives_import() {
     let node = Node::start();
-    let archive = include_bytes!("../data/released/volume-0.7.0.tar");
-    assert_eq!(node.skep_with_input(&["volume", "import", "rows"], archive).code, 0);
-    assert_rows_of_day(&node, "rows", 3);
+    let archives: [(&str, &[u8]); 2] = [
+        ("rows7", include_bytes!("../data/released/volume-0.7.0.tar")),
+        ("rows8", include_bytes!("../data/released/volume-0.8.0.tar")),
+    ];
+    for (volume, archive) in archives {
+        assert_eq!(node.skep_with_input(&["volume", "import", volume], archive).code, 0);
+        assert_rows_of_day(&node, volume, 3);
+    }
+}
+
+/// Runs `test` once the manager has restarted its tasks. Its worker stays away.
+fn with_manager_of_0_8(test: fn(Node)) {
+    with_data_root(DATA_ROOT_0_8, |node| {
+        node.wait("the service web", || node.get("127.0.0.1:8080"));
+        test(node);
+    });
+}
+
+/// The arguments of a `compose` command for the project `shop`.
+fn shop(line: &str) -> Vec<&str> {
+    ["compose", "-p", "shop"].into_iter().chain(line.split(' ')).collect()
+}
+
+#[test]
+fn a_stopped_container_of_0_8_keeps_its_id_its_files_and_its_log() {
+    with_manager_of_0_8(|node| {
+        let recorded = recorded_responses(&node);
+        let (path, container) =
+            recorded.iter().find(|it| it.0.starts_with("/containers/")).unwrap();
+        assert_eq!(container["State"]["Status"], "exited");
+        assert_contains(&node.api(path), container, path);
+        let log = || node.ok(&shop("logs --no-log-prefix worker"));
+        assert_eq!(log(), "log of 0.8.0");
+        let copy = node.dir.join("note");
+        let source = format!("{}:/note", container["Id"].as_str().unwrap());
+        node.ok(&["cp", &source, copy.to_str().unwrap()]);
+        assert_eq!(fs::read_to_string(copy).unwrap(), "layer of 0.8.0\n");
+
+        node.ok(&shop("start worker"));
+        assert_eq!(node.ok(&shop("ps --quiet worker")), container["Id"]);
+        let files = node.ok(&shop("exec -T worker /busybox cat /note /run/secrets/token"));
+        assert_eq!(files, "layer of 0.8.0\ntoken of 0.8.0");
+        node.wait("both starts in the log", || {
+            (log() == "log of 0.8.0\nlog of 0.8.0").then_some(())
+        });
+    });
+}
+
+#[test]
+fn the_project_files_that_0_8_stored_can_be_checked_out() {
+    with_manager_of_0_8(|node| {
+        let (folder, original) = (node.dir.join("project/shop"), node.dir.join("original"));
+        fs::rename(&folder, &original).unwrap();
+        node.ok(&["compose", "checkout", "shop"]);
+        for name in ["compose.yaml", ".env", "token.txt"] {
+            let read = |dir: &Path| fs::read_to_string(dir.join(name)).expect(name);
+            assert_eq!(read(&folder), read(&original));
+        }
+    });
+}
+
+#[test]
+fn an_unfinished_update_of_0_8_rolls_back_without_its_registry() {
+    with_manager_of_0_8(|node| {
+        let error = node.fails(&shop("update")).err;
+        assert!(error.contains("shop_app is unfinished"), "{error}");
+        assert_eq!(node.get("127.0.0.1:8084"), None, "the new image serves nothing");
+
+        node.ok(&shop("update --rollback --monitor 1"));
+        let page = node.wait("the previous image", || node.get("127.0.0.1:8084"));
+        assert_eq!(page, "orders of 0.8.0\n");
+        let error = node.fails(&shop("update --rollback")).err;
+        assert!(error.contains("no unfinished update"), "{error}");
+    });
 }
 
 #[test]
 fn released_backups_restore_their_objects() {
     assert_backup_restores(BACKUP_0_6, DATA_ROOT_0_6);
     assert_backup_restores(BACKUP_0_7, DATA_ROOT_0_7);
+    assert_backup_restores(BACKUP_0_8, DATA_ROOT_0_8);
 }
 
 fn assert_backup_restores(backup: &str, data_root: &str) {

@@ -12,7 +12,7 @@ use super::service::Labels;
 use crate::base::id::ClusterId;
 
 /// The highest feature level that this release supports ([`super::encoding::schema`]).
-/// Levels up to 10 are released and frozen: an addition needs a higher one.
+/// Levels up to 11 are released and frozen: an addition needs a higher one.
 pub const FEATURE_LEVEL: u32 = 11;
 
 /// The cluster as the store holds it; there is exactly one.

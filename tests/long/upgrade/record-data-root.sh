@@ -6,10 +6,12 @@
 set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
+. tests/lib/registry.sh
 
 version=$("${SKEP:?name the released binary}" --version | cut -d' ' -f3)
 released=tests/data/released
 [ ! -e "$released/data-root-$version.tar.gz" ] || die "release $version is already recorded"
+need_registry
 isolate "$@"
 offset=$TMPDIR/clock-offset
 set_days_ago() { echo $((-86400 * $1)) >"$offset"; }
@@ -83,6 +85,50 @@ volumes:
   rows:
 COMPOSE
 on 1 compose -p kept -f "$project/kept.yaml" up -d
+
+# A Compose project whose files the manager stores. `worker` is stopped, with a file in its writable
+# layer and a log. The update of `app` is unfinished, because its new image fails and it has data.
+shop() { on 1 compose --project-directory "$project/shop" -f "$project/shop/compose.yaml" "$@"; }
+
+# usage: push_app VERSION SCRIPT
+push_app() {
+  mkdir "$node/app$1"
+  echo "$2" >"$node/app$1/serve"
+  pack_image "$node/app$1" app:latest '{"Cmd": ["/busybox", "sh", "/serve"], "StopSignal": "SIGKILL"}' ""
+  registry_push "docker-archive:$node/app$1.tar" 127.0.0.1:5000/app ip netns exec "${swarm_ns}1"
+}
+
+mkdir "$project/shop"
+echo "GREETING=log of $version" >"$project/shop/.env"
+echo "token of $version" >"$project/shop/token.txt"
+cat >"$project/shop/compose.yaml" <<'COMPOSE'
+services:
+  worker:
+    image: site:1
+    pull_policy: never
+    restart: unless-stopped
+    command: [/busybox, sh, -c, "echo $GREETING; exec /busybox sleep 1d"]
+    secrets: [token]
+    volumes: ["/run/busybox:/busybox:ro"]
+  app:
+    image: 127.0.0.1:5000/app
+    ports: ["8084:80"]
+    volumes: ["orders:/pages", "/run/busybox:/busybox:ro"]
+secrets:
+  token: {file: token.txt}
+volumes:
+  orders:
+COMPOSE
+registry_start "$TMPDIR/registry" 127.0.0.1:5000 ip netns exec "${swarm_ns}1"
+push_app 1 'exec /busybox httpd -f -p 80 -h /pages'
+shop up -d
+shop exec -T worker /busybox sh -c "echo 'layer of $version' >/note"
+shop exec -T app /busybox sh -c "echo 'orders of $version' >/pages/index.html"
+shop stop worker
+push_app 2 'exit 3'
+assert_refused "The new images stay" shop update --monitor 60
+registry_stop "$TMPDIR/registry"
+
 on 2 join --token "$(on 1 join-token -q worker)" 10.9.1.1
 swarm_ready 2
 on 2 image load -i "$node/image.tar"
@@ -112,6 +158,8 @@ record() { api_of 1 "$1" | jq --arg path "$1" "{(\$path): ($2)}"; }
   record /services/app_bind .
   record /services/app_store .
   for name in db sidecar job; do record "/services/kept_$name" '{ID, Spec, Endpoint}'; done
+  for name in worker app; do record "/services/shop_$name" '{ID, Spec}'; done
+  record "/containers/$(shop ps --all --quiet worker)/json" '{Id, Name, State: (.State | {Status, ExitCode})}'
   record /secrets/password .
   record /networks/back 'del(.Containers, .Peers)'
   record /volumes/pages 'del(.Mountpoint)'

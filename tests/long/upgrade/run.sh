@@ -8,8 +8,8 @@ set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
 
-# Releases 0.1.0, 0.6.0 and 0.7.0.
-[ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa
+# Releases 0.1.0, 0.6.0, 0.7.0 and 0.8.0.
+[ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa b6769bc4
 
 need_packages git:git strip:binutils nginx:nginx-light
 need_skep debug
@@ -64,6 +64,8 @@ daemon off;
 events {}
 http {
   access_log off;
+  # with_open_connection sends its request only after an upgrade of all nodes.
+  client_header_timeout 5m;
   server { listen 80; root /pages; }
 }
 CONFIG
@@ -160,7 +162,7 @@ with_open_connection() {
   pid=$(api_of 1 "/tasks/$(on 1 service ps -q --no-trunc -f "node=pi$1" web)" | jq .Status.ContainerStatus.PID)
   address=$(api_of 1 /services/db | jq -r '.Endpoint.VirtualIPs[-1].Addr')
   # shellcheck disable=SC2016 # The inner shell expands its arguments.
-  coproc nsenter -t "$pid" -n timeout 100 bash -c \
+  coproc nsenter -t "$pid" -n timeout 300 bash -c \
     'exec 3<>"/dev/tcp/$0/80"; echo open; read -r; printf "GET / HTTP/1.0\r\n\r\n" >&3; head -n 1 <&3; read -r' "${address%/*}"
   input=${COPROC[1]}
   read -ru "${COPROC[0]}" response
@@ -328,17 +330,15 @@ make_release() {
   cross/package.sh "$swarm_dir/binary" LICENSE "$2" "$(uname -m)" "$swarm_dir/$2"
 }
 
-# `upgrade --cluster` names the nodes whose release is too old for it, and upgrades the others.
-cluster_upgrade() {
-  local n folder
-  say "== upgrade --cluster"
-  start_nodes 4 "$OLD"
-  managers=(1 2 3) folder=$swarm_dir/9.0.0
-  make_release "$NEW" 9.0.0
-  make_release "$OLD" 0.0.1
-  swarm_init manager manager worker
-  deploy >/dev/null
-  start_load
+# usage: assert_all_run VERSION
+assert_all_run() {
+  local n
+  for n in "${nodes[@]}"; do cmp "$swarm_dir/$1"/skep-*-"$(uname -m)" "/proc/$(daemon_pid "$n")/exe"; done
+}
+
+# Upgrades each node by itself. Until then, `upgrade --cluster` names the nodes that are too old for it.
+upgrade_nodes_without_cluster_upgrade() {
+  local n folder=$swarm_dir/9.0.0
   SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock assert_refused "too old for --cluster" "$NEW" upgrade --cluster "$folder"
   for n in "${managers[@]}"; do
     switch_node "$n" "$NEW"
@@ -348,8 +348,32 @@ cluster_upgrade() {
   assert_refused "pi4: skipped, because its release is too old" on 1 upgrade --cluster "$folder"
   switch_node 4 "$NEW"
   swarm_ready 4
-  with_open_connection 4 on 2 upgrade --cluster "$folder"
-  for n in "${nodes[@]}"; do cmp "$folder"/skep-*-"$(uname -m)" "/proc/$(daemon_pid "$n")/exe"; done
+}
+
+# The released CLI upgrades all nodes, and the new CLI rolls them back.
+upgrade_cluster_and_roll_back() {
+  local version
+  for version in 9.0.0 0.0.1; do
+    with_open_connection 4 on 1 upgrade --cluster "$swarm_dir/$version"
+    assert_all_run "$version"
+    swarm_ready 4
+    assert_undisturbed
+  done
+}
+
+# `upgrade --cluster` installs this tree on all nodes. Release 0.8.0, at level 11, introduced it.
+cluster_upgrade() {
+  say "== upgrade --cluster"
+  start_nodes 4 "$OLD"
+  managers=(1 2 3)
+  make_release "$NEW" 9.0.0
+  make_release "$OLD" 0.0.1
+  swarm_init manager manager worker
+  deploy >/dev/null
+  start_load
+  if [ "$old_level" -ge 11 ]; then upgrade_cluster_and_roll_back; else upgrade_nodes_without_cluster_upgrade; fi
+  with_open_connection 4 on 2 upgrade --cluster "$swarm_dir/9.0.0"
+  assert_all_run 9.0.0
   stop_load
 }
 
@@ -486,6 +510,53 @@ YAML
   on 1 exec app_db.1 /bin/busybox test -e /files/kept || die "the bind has lost its file"
 }
 
+# usage: compose BINARY MANAGER ARGUMENT…
+compose() {
+  SKEP_HOST=unix://$swarm_dir/$2/exec/skep.sock timeout 120 "$1" compose --progress quiet -p app \
+    -f "$swarm_dir/compose.yaml" "${@:3}" </dev/null
+}
+
+# Checks that a CLI keeps the project's containers, and runs a one-off container on its volume.
+#   usage: assert_compose_works BINARY MANAGER CONTAINER_IDS
+assert_compose_works() {
+  local output status=0
+  compose "$1" "$2" up -d --wait
+  compose "$1" "$2" stop web
+  compose "$1" "$2" start web
+  output=$(compose "$1" "$2" run --rm -T db /bin/busybox sh -c '/bin/busybox cat /rows/row; exit 3') || status=$?
+  [ "$status $output" = "3 kept" ] || die "'compose run' of $1 through pi$2 returned $status and printed: $output"
+  [ "$(compose "$1" "$2" ps --quiet | sort)" = "$3" ] || die "$1 has replaced a container through pi$2"
+}
+
+# Each CLI uses a Compose project through each manager, and its containers keep their IDs.
+mixed_compose() {
+  local containers step binary manager
+  say "== Compose between releases"
+  start_nodes 2 "$OLD"
+  swarm_init manager
+  load_nginx_image >/dev/null
+  cat >"$swarm_dir/compose.yaml" <<'YAML'
+x-base: &base {image: "nginx:local", pull_policy: never, command: [/bin/busybox, sleep, "1000"], stop_signal: KILL}
+services:
+  db: {<<: *base, volumes: ["rows:/rows"]}
+  web: {<<: *base, depends_on: [db], restart: always}
+volumes: {rows: {}}
+YAML
+  compose "$OLD" 1 up -d --wait
+  compose "$OLD" 1 exec -T db /bin/busybox sh -c 'echo kept >/rows/row'
+  containers=$(compose "$OLD" 1 ps --quiet | sort)
+  [ "$(wc -l <<<"$containers")" = 2 ] || die "the project should have two containers: $containers"
+  for step in 2 1; do
+    replace_binary $step "$NEW" >/dev/null
+    swarm_ready 2
+    for binary in "$OLD" "$NEW"; do
+      for manager in 1 2; do assert_compose_works "$binary" $manager "$containers"; done
+    done
+  done
+  on 1 upgrade --finalize
+  for binary in "$OLD" "$NEW"; do assert_compose_works "$binary" 1 "$containers"; done
+}
+
 assert_tasks_reach_each_other() {
   local from to
   for from in old1 old2 new1; do
@@ -528,6 +599,8 @@ for release in "$@"; do
   (cluster_upgrade)
   # Release 0.1.0 has no stacks.
   if [ "$old_level" -ge 6 ]; then (mixed_deploys); fi
+  # Containers keep their IDs from level 11.
+  if [ "$old_level" -ge 11 ]; then (mixed_compose); fi
   (mixed_interfaces)
   (mixed_joins)
   (rolling_upgrade false manager worker)
