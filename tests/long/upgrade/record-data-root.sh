@@ -172,5 +172,7 @@ for n in 2 1; do
 done
 tar -C "$node" --sparse -czf "$released/data-root-$version.tar.gz" data project responses.json points
 tar -C "$swarm_dir/2" --sparse -czf "$released/standby-root-$version.tar.gz" data
+# skep writes the backup and the archive for their owner only, and the layout tests read every file.
+chmod 644 "$released"/*
 sha256sum tests/data/wire/* "$released"/*-* >"$released/SHA256SUMS"
 umount --lazy /srv
