@@ -20,6 +20,7 @@ extern crate skep_core as skep;
 mod clock;
 mod disk;
 mod faults;
+mod known_failures;
 mod net;
 mod queue;
 mod raft_alone;
@@ -101,6 +102,10 @@ const MEASUREMENTS: &[Test] = &[
 ];
 
 fn main() {
+    for known in known_failures::all() {
+        let test = known.test;
+        assert!(TESTS.iter().any(|it| it.0 == test), "a known failure names no test: {test}");
+    }
     runner::catch_panics();
     let args: Vec<String> = std::env::args().skip(1).collect();
     if args.iter().any(|arg| arg == "--list") {

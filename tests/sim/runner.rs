@@ -10,7 +10,7 @@ use skep::base::collections::BTreeSet;
 use skep::base::time::Span;
 
 use crate::faults::{Counts, count};
-use crate::trace;
+use crate::{known_failures, trace};
 
 /// Maximum number of runs spent on shrinking one failing seed.
 const SHRINK_RUNS_MAX: usize = 120;
@@ -139,7 +139,7 @@ fn runs(test: &str, default_count: u64) -> Vec<RunOptions> {
     runs
 }
 
-/// Runs all seeds of a test on all cores. Fails if any seed fails.
+/// Runs all seeds of a test on all cores. Fails if any seed fails, apart from [`known_failures`].
 pub(crate) fn run_seeds(
     test: &str,
     default_count: u64,
@@ -156,7 +156,13 @@ pub(crate) fn run_seeds_with_events(
     run: fn(&RunOptions) -> RunStats,
     required: &[&str],
 ) -> Result<(), String> {
-    let runs = runs(test, default_count);
+    let mut runs = runs(test, default_count);
+    // A seed that is requested by itself fails with its trace, even if the failure is known.
+    let known = if env_number("SEED").is_some() {
+        Ok(())
+    } else {
+        known_failures::replay(test, run, &mut runs)
+    };
     let next = AtomicU64::new(0);
     let total = Mutex::new((RunStats::default(), 0u64, Vec::new()));
     let failures_max = usize::try_from(env_number("FAILURES").unwrap_or(FAILURES_MAX)).unwrap();
@@ -215,6 +221,7 @@ pub(crate) fn run_seeds_with_events(
     if !failed.is_empty() {
         return Err(format!("{} seeds failed", failed.len()));
     }
+    known?;
     if missing.is_empty() || seeds == 1 { Ok(()) } else { Err(format!("no seed had {missing:?}")) }
 }
 
