@@ -1,4 +1,7 @@
 //! Integration tests: real kernel, real runc, real namespaces. They need root and fail loudly without.
+//!
+//! A plain `cargo test` leaves them out. `tests/run.sh` installs the programs that they run; after
+//! that, `cargo test --test it NAME` works as root.
 
 #![allow(
     clippy::disallowed_methods,

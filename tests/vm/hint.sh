@@ -12,6 +12,6 @@ echo "VMTEST a trace instance of Linux $(uname -r) takes $(($(slab_kib) - before
 rmdir /sys/kernel/tracing/instances/empty
 
 modprobe loop
-HINT_ROUNDS=50 unit-tests --nocapture write_hint 2>&1 | sed -u 's/^/VMTEST : /' | tee /tmp/output
+HINT_ROUNDS=50 unit-tests --ignored --nocapture write_hint 2>&1 | sed -u 's/^/VMTEST : /' | tee /tmp/output
 grep -q 'equal rounds' /tmp/output
 echo "VMTEST OK hint"

@@ -211,12 +211,11 @@ mod tests {
             run(&mut shell(&format!("sleep {name} & sleep {name}")), &vec![0; 1 << 20], timeout);
         assert!(matches!(result, Err(ChildError::Timeout(_))), "{result:?}");
         let deadline = Instant::now() + LONG_TIMEOUT;
-        while Command::new("pgrep")
-            .args(["-fx", &format!("sleep {name}")])
-            .status()
-            .unwrap()
-            .success()
-        {
+        let command_line = format!("sleep\0{name}\0").into_bytes();
+        let is_sleep = |process: std::fs::DirEntry| {
+            std::fs::read(process.path().join("cmdline")).is_ok_and(|it| it == command_line)
+        };
+        while std::fs::read_dir("/proc").unwrap().flatten().any(is_sleep) {
             assert!(Instant::now() < deadline, "sleep {name} is still running");
         }
     }

@@ -176,6 +176,7 @@ fn settle() {
 }
 
 #[test]
+#[ignore = "needs root to copy hard links: sudo tests/run.sh privileged"]
 fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
     let (mut failed, mut merged) = (0, 0);
     for seed in 0..std::env::var("SEEDS").map_or(6, |it| it.parse().unwrap()) {
@@ -299,8 +300,11 @@ fn a_damaged_log_or_copy_is_refused_and_the_next_comparison_repairs_the_copy() {
         pair.round().unwrap();
     }
     let (replica, log) = (pair.replica(), pair.trees.target.join("undo/1/0"));
-    let at = fs::read(&log).unwrap().windows(3).position(|it| it == b"one").unwrap();
-    File::options().write(true).open(log).unwrap().write_all_at(b"x", at as u64).unwrap();
+    // The log may be compressed, so the test cannot search it for the old content.
+    let mut bytes = fs::read(&log).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(log, bytes).unwrap();
     let rewound =
         replica.rewind(replica.point(1).unwrap(), &mut Applier::for_replay(&Tree::default()));
     assert!(rewound.unwrap_err().to_string().contains("is missing or damaged"));

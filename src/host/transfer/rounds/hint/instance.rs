@@ -154,10 +154,10 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root and tracefs: sudo tests/run.sh privileged"]
     fn the_write_hint_counts_events_while_they_arrive() {
         const EVENTS: u64 = 50_000;
-        let instance =
-            Instance::create("counts").expect("this test needs root: use --skip write_hint");
+        let instance = Instance::create("counts").expect("this test needs root");
         let event = instance.path.join("events").join(WRITE_EVENT);
         fs::write(event.join("filter"), "dev == 1").unwrap();
         fs::write(event.join("enable"), "1").unwrap();

@@ -12,7 +12,7 @@ pub(super) struct Disk {
 
 impl Disk {
     pub(super) fn new(test: &str, has_partition: bool, options: &str) -> Self {
-        assert!(nix::unistd::geteuid().is_root(), "this test needs root: use --skip write_hint");
+        assert!(nix::unistd::geteuid().is_root(), "this test needs root");
         let base = std::env::temp_dir().join(format!("skep-{test}-{}", std::process::id()));
         fs::create_dir(&base).unwrap();
         File::create(base.join("image")).unwrap().set_len(128 << 20).unwrap();

@@ -138,16 +138,19 @@ fn compare_rounds(name: &str, has_partition: bool, options: &str) {
 }
 
 #[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn every_round_equals_its_pause_under_random_writes_on_a_disk() {
     compare_rounds("hint-disk", false, "data=writeback,nodelalloc");
 }
 
 #[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn every_round_equals_its_pause_under_random_writes_on_a_partition() {
     compare_rounds("hint-partition", true, "discard");
 }
 
 #[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn a_round_reads_only_the_written_blocks_and_the_trace_ends_with_the_index() {
     let disk = Disk::new("hint-reads", true, "defaults");
     let mut pair = standby("hint-reads", &disk);
@@ -173,6 +176,7 @@ fn a_round_reads_only_the_written_blocks_and_the_trace_ends_with_the_index() {
 }
 
 #[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn a_dirty_page_that_is_copied_and_then_dropped_leaves_the_copy() {
     let disk = Disk::new("hint-dropped", false, "defaults");
     let writer = RefCell::new(Writer::create(&disk.path(FILE), 1));
@@ -192,6 +196,7 @@ fn a_dirty_page_that_is_copied_and_then_dropped_leaves_the_copy() {
 }
 
 #[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn the_next_round_reads_the_blocks_of_an_abandoned_pause() {
     let disk = Disk::new("hint-abandoned", false, "defaults");
     let writer = RefCell::new(Writer::create(&disk.path(FILE), 1));
@@ -216,6 +221,7 @@ fn the_next_round_reads_the_blocks_of_an_abandoned_pause() {
 }
 
 #[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn any_doubt_makes_a_round_read_the_whole_file() {
     let disk = Disk::new("hint-doubt", false, "defaults");
     let mut writer = Writer::create(&disk.path(FILE), 1);
@@ -260,6 +266,7 @@ fn any_doubt_makes_a_round_read_the_whole_file() {
 }
 
 #[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn the_comparison_reports_a_miss_repairs_all_copies_and_switches_the_hint_off() {
     let disk = Disk::new("hint-miss", false, "defaults");
     let mut writer = Writer::create(&disk.path(FILE), 1);
