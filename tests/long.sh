@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the checks that are too slow for tests/run.sh, one stage at a time, and continues after a failure.
+# Runs the checks that are too slow for `tests/run.sh --all`, one stage at a time, and continues after a failure.
 #   usage: sudo tests/long.sh [--resume] STAGE…|all
 # --resume leaves out the stages that passed last time. Without arguments, the script lists the stages.
 # Logs and results go to target/long/.
@@ -12,7 +12,7 @@ cd "$top"
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
   standby:25 hint:10 boards:40 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 vpn:3
-  upgrade:25 systemd:1 bench:230 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:20 vm:60)
+  upgrade:25 systemd:1 bench:230 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card pull stack_config)
 stage_results=target/long/stages.txt
@@ -30,7 +30,7 @@ cargo_test() {
 stage_properties() {
   export PROPTEST_RNG_SEED=${SEED:-$((RANDOM * 32768 + RANDOM))} PROPTEST_CASES=${CASES:-5000}
   echo "SEED=$PROPTEST_RNG_SEED"
-  cargo_test --config .config/gate.toml --quiet --lib
+  cargo_test --config .config/gate.toml --quiet --lib -- --include-ignored
 }
 
 # Coverage-guided fuzzing of skep's own parsers, FUZZ_SECONDS (default 60) for each.
@@ -43,7 +43,7 @@ stage_sabotage() { tests/long/sabotage/run.sh; }
 stage_variants() { tests/run.sh variants; }
 
 # Every case of the sweeps, of which the gate runs a sample.
-stage_sweeps() { SOAK=1 SEEDS=40 PROPTEST_CASES=256 tests/run.sh simulation core units integration serial variants; }
+stage_sweeps() { SOAK=1 SEEDS=40 PROPTEST_CASES=256 tests/run.sh simulation core units privileged integration serial variants; }
 
 # The kill loops of the integration tests, ROUNDS times with other seeds.
 stage_kills() {
@@ -96,7 +96,7 @@ stage_hint() {
   cargo build --config .config/gate.toml --quiet
   binary=$(cargo test --config .config/gate.toml --quiet --lib --no-run --message-format json |
     jq -r 'select(.target.name == "skep").executable // empty')
-  SEED=${SEED:-$RANDOM} HINT_ROUNDS=${HINT_ROUNDS:-600} tests/lib/isolate.sh "$binary" --nocapture write_hint
+  SEED=${SEED:-$RANDOM} HINT_ROUNDS=${HINT_ROUNDS:-600} tests/lib/isolate.sh "$binary" --ignored --nocapture write_hint
   UNIT_TESTS=$binary SKEP_BIN=$(built_skep debug) tests/vm.sh --hint
 }
 
@@ -231,7 +231,7 @@ stage_advisories() {
   cargo_deny check advisories
 }
 
-# The demo and the gate from a fresh clone, on a just booted machine with systemd, Docker and skep.
+# The demo and both forms of tests/run.sh from a fresh clone, on a just booted machine with systemd, Docker and skep.
 stage_clone() { tests/long/clone/run.sh; }
 
 list_stages() {
@@ -270,6 +270,7 @@ parse_arguments "${@:---help}"
 [ ${#requested[@]} != 0 ] || die "name the stages to resume, as in: tests/long.sh --resume all"
 need_root tests/long.sh
 need_rust
+need_rust_linters
 mkdir -p target/long
 stage_commit=$(git describe --always --dirty)
 trap 'print_summary "${requested[@]}"; give_back' EXIT

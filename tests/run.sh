@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Runs every check that a change must pass. Installs missing tools. Needs root.
-#   usage: sudo tests/run.sh [STAGE…]    (default: all stages)
+# Runs the tests, and installs the tools that they need. Needs root.
+#   usage: sudo tests/run.sh           what `cargo test` runs, and a few tests with real containers
+#          sudo tests/run.sh --all     the gate: every check that a change must pass
+#          sudo tests/run.sh STAGE…
 # TEST_THREADS is the number of integration tests that run at once. Logs and times go to target/gate/.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
@@ -8,20 +10,26 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
+default=(build simulation core layout smoke units)
 # `lints` compiles the unit tests while the stages before `units` wait for their nodes.
-all=(format shell javascript build simulation lints core layout serial systemd harness integration units)
+gate=(format shell javascript build simulation lints core layout serial systemd harness integration units privileged)
+# Every stage, in the order in which they start. `integration` includes the tests of `smoke`, and
+# `variants` is a stage of tests/long.sh.
+known=(format shell javascript build simulation lints core layout smoke serial systemd harness integration units
+  privileged variants)
 # These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
 background=(format shell javascript lints simulation core)
-# This runs only on request, as a stage of tests/long.sh.
-[[ " $* " != *" variants "* ]] || all+=(variants)
 threads=${TEST_THREADS:-10}
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
 timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 30m)
 
+# usage: contains WORD ITEM…
+contains() { [[ " ${*:2} " = *" $1 "* ]]; }
+
 # rustc's allocator reads MALLOC_CONF. Huge pages save it most of its page faults.
 gate_cargo() {
-  MALLOC_CONF=thp:always cargo "$1" --config .config/gate.toml --locked --quiet --features skep/fuzzing "${@:2}"
+  MALLOC_CONF=thp:always cargo "$1" "${cargo_configs[@]}" --locked --quiet --features skep/fuzzing "${@:2}"
 }
 
 # Prints the test executables of the targets that the cargo arguments select.
@@ -43,7 +51,7 @@ stage_format() { find src tests -name '*.rs' -exec rustfmt --check --config skip
 
 # Later stages run the executables directly: cargo would wait for the background stages' build lock.
 stage_build() {
-  gate_cargo test --no-run --test tidy --test it
+  gate_cargo test --no-run "${build_targets[@]}"
   test_binaries --test tidy >"$out/tidy.path"
   test_binaries --test it >"$out/it.path"
 }
@@ -53,17 +61,20 @@ stage_layout() {
   sha256sum --quiet --check tests/data/released/SHA256SUMS || die "a file of a released format has changed: restore it"
 }
 
-# Runs the unit tests whose executables the grep arguments select.
+# usage: run_unit_tests EXECUTABLE_PATTERN [ARGUMENT…]
 run_unit_tests() {
   local binary binaries
-  binaries=$(test_binaries --lib --bins | grep "$@")
-  while read -r -u 3 binary; do run_tests tests/lib/isolate.sh "$binary"; done 3<<<"$binaries"
+  binaries=$(test_binaries --lib --bins | grep -P "/deps/$1")
+  while read -r -u 3 binary; do run_tests tests/lib/isolate.sh "$binary" "${@:2}"; done 3<<<"$binaries"
 }
 
 # The tests of skep-core use no clock, so they can wait for an idle core.
-stage_core() { run_unit_tests /deps/skep_core-; }
+stage_core() { run_unit_tests skep_core-; }
 
-stage_units() { run_unit_tests -v /deps/skep_core-; }
+stage_units() { run_unit_tests '(?!skep_core-)'; }
+
+# The unit tests that need root. They are marked as ignored, so that `cargo test` passes without it.
+stage_privileged() { run_unit_tests '' --ignored; }
 
 stage_shell() {
   find .ci .config cross src systemd tests -type f \( -name '*.sh' -o -name '*.openrc' -o -path .ci/run \) |
@@ -92,11 +103,23 @@ stage_simulation() { gate_cargo test --test sim; }
 # usage: run_integration_tests THREADS ARGUMENT…
 run_integration_tests() { run_tests "$(<"$out/it.path")" --test-threads "$1" --exact "${@:2}"; }
 
-stage_serial() {
-  local unknown
+# The test runner accepts a name that matches no test, so a renamed test would drop out unnoticed.
+check_test_lists() {
+  local names
   "$(<"$out/it.path")" --list --format terse | sed 's/: test$//' >"$out/it.names"
-  unknown=$(printf '%s\n' "${serial[@]}" "${long[@]}" | grep -vxFf "$out/it.names") || :
-  [ -z "$unknown" ] || die "tests/it/serial.txt or long.txt names tests that do not exist: $unknown"
+  names=$(printf '%s\n' "${smoke[@]}" "${serial[@]}" "${long[@]}" | grep -vxFf "$out/it.names") || :
+  [ -z "$names" ] || die "tests/it/smoke.txt, serial.txt or long.txt names tests that do not exist: $names"
+  names=$(printf '%s\n' "${smoke[@]}" "${serial[@]}" "${long[@]}" | sort | uniq -d)
+  [ -z "$names" ] || die "tests/it/smoke.txt, serial.txt and long.txt name these tests more than once: $names"
+}
+
+stage_smoke() {
+  check_test_lists
+  run_integration_tests "$threads" "${smoke[@]}"
+}
+
+stage_serial() {
+  check_test_lists
   run_integration_tests 1 "${serial[@]}"
 }
 
@@ -107,6 +130,20 @@ stage_variants() { run_integration_tests "$threads" "${long[@]}"; }
 stage_systemd() { tests/systemd.sh "$(built_skep debug)"; }
 
 stage_harness() { tests/lib/self-test.sh; }
+
+# Installs what a stage needs besides the compiler. Stages run in parallel and apt does not, so
+# they cannot do that themselves.
+install_tools_for() {
+  case $1 in
+    shell) need_script_linters ;;
+    javascript) need_node_modules ;;
+    core | units | harness) need_isolation_tools ;;
+    privileged) need_isolation_tools && need_packages mkfs.ext4:e2fsprogs losetup:mount ;;
+    smoke) need_smoke_tools ;;
+    serial | integration | variants) need_test_tools ;;
+    systemd) need_systemd_tools ;;
+  esac
+}
 
 declare -A running=()
 
@@ -140,20 +177,43 @@ finish() {
   wait_for_background "${!running[@]}" || :
   sed -n 's/^test \([^ ]*\) .*<\([0-9.]*\)s>$/\2 \1/p' "$out/tests.log" | sort -rn >"$out/test-times.txt"
   say $'\n'"seconds per test: $out/test-times.txt"
-  print_summary "${all[@]}"
+  print_summary "${stages[@]}"
+  [ ${#left_out[@]} = 0 ] || say "'sudo tests/run.sh --all' also runs: ${left_out[*]}"
   give_back
 }
 
-requested=" ${*:-${all[*]}} "
+build_targets=(--test tidy --test it)
+case $* in
+  '')
+    set -- "${default[@]}"
+    # These stages end too soon to hide a second build. One cargo process keeps all cores busy.
+    build_targets+=(--lib --bins --test sim)
+    ;;
+  --all) set -- "${gate[@]}" ;;
+esac
+# The default stages share a quicker build, without Clippy. Any other stage selects the gate's build.
+is_quick=1
 for name; do
-  [[ " ${all[*]} " = *" $name "* ]] || die "usage: tests/run.sh [STAGE…]    STAGE is one of: ${all[*]}"
-  case $name in layout | integration | serial | systemd | variants) requested+="build " ;; esac
+  contains "$name" "${known[@]}" || die "usage: tests/run.sh [--all | STAGE…]    STAGE is one of: ${known[*]}"
+  contains "$name" "${default[@]}" || is_quick=
+  ! contains "$name" layout smoke serial integration systemd variants || set -- "$@" build
+done
+cargo_configs=(--config .config/gate.toml ${is_quick:+--config .config/quick.toml})
+stages=() left_out=()
+for name in "${known[@]}"; do
+  if contains "$name" "$@"; then
+    stages+=("$name")
+  elif contains "$name" "${gate[@]}"; then
+    left_out+=("$name")
+  fi
 done
 
 need_root tests/run.sh
-need_packages gcc:gcc make:make
+need_c_compiler
 need_rust
+[ -n "$is_quick" ] || need_rust_linters
 
+mapfile -t smoke < <(grep '^[a-z]' tests/it/smoke.txt)
 mapfile -t serial < <(grep '^[a-z]' tests/it/serial.txt)
 mapfile -t long < <(grep '^[a-z]' tests/it/long.txt)
 rm -rf "$out"
@@ -163,15 +223,14 @@ stage_results=$out/stages.txt
 trap finish EXIT
 
 # The build needs none of the other tools, so it runs while they are installed.
-[[ $requested != *" build "* ]] || start_in_background build 0
-need_gate_tools
+! contains build "${stages[@]}" || start_in_background build 0
+for name in "${stages[@]}"; do install_tools_for "$name"; done
 
-for name in "${all[@]}"; do
-  [[ $requested = *" $name "* ]] || continue
+for name in "${stages[@]}"; do
   if [ "$name" = build ]; then
     say "building skep and its tests"
     wait_for_background build
-  elif [[ " ${background[*]} " = *" $name "* ]]; then
+  elif contains "$name" "${background[@]}"; then
     start_in_background "$name" 19
   else
     run_stage "$name"

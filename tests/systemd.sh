@@ -93,7 +93,7 @@ if [ -n "${SKEP_SANDBOX:-}" ]; then
   (inside) || exit 1
 else
   need_root tests/systemd.sh
-  need_packages python3:python3 nft:nftables runc:runc curl:curl strip:binutils pgrep:procps
+  need_systemd_tools
   work=$(mktemp -d "${TMPDIR:-/tmp}/skepsystemd.XXXXXX")
   trap 'rm -rf "$work"' EXIT
   strip -o "$work/skep" "${1:-$(ls "$top"/target/*/debug/skep | head -n 1)}"

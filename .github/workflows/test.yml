@@ -23,5 +23,5 @@ jobs:
           sudo apt-get -qq install -y rustup
           sudo rustup toolchain install 1.95.0 --no-self-update --profile minimal -c rustfmt -c clippy
           sudo rustup default 1.95.0
-      - run: sudo tests/run.sh
+      - run: sudo tests/run.sh --all
       - run: sudo tests/long.sh variants

@@ -40,3 +40,32 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
           rustup toolchain install "$version" --no-self-update --profile minimal
           cargo "+$version" check --locked
+
+  # Each run takes the next 1,000 seeds of every scenario, and a re-run takes the same ones.
+  simulation:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - name: Run seeds that no earlier run has used
+        run: |
+          export SEEDS=1000 SEED_START=$((100000000 + GITHUB_RUN_NUMBER * 1000))
+          echo "SEED_START=$SEED_START"
+          cargo test --locked --profile sim --package skep-sim
+
+  # The Test workflow runs these tests too, but as root and with another build.
+  readme-commands:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - run: cargo test --locked
+      - run: sudo tests/run.sh

@@ -65,7 +65,7 @@ impl Node {
     }
 
     pub(crate) fn start_prepared(extra: &[&str], prepare: impl FnOnce(&Path)) -> Self {
-        assert!(nix::unistd::geteuid().is_root(), "these tests need root: sudo tests/run.sh");
+        assert!(nix::unistd::geteuid().is_root(), "these tests need root: sudo tests/run.sh --all");
         let n = NEXT_NODE.fetch_add(1, Ordering::Relaxed);
         // Fixed width, so that no test's path is a prefix of another's.
         let netns = format!("skt{}n{n:04}", std::process::id());

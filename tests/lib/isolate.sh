@@ -112,7 +112,7 @@ case ${1:?usage: tests/lib/isolate.sh COMMAND [ARGUMENT…]} in
   ;;
 *)
   need_root "$1"
-  need_packages ip:iproute2 nft:nftables ps:procps
+  need_isolation_tools
   # The path is short because sockets go there. /tmp may be a tmpfs, on which standbys behave differently.
   work=$(mktemp -d /var/tmp/skepXXXX)
   touch "$work/cgroups"

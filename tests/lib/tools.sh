@@ -2,11 +2,17 @@
 # and the benchmarks; needs root for the packages.
 #
 #   need_packages PROGRAM:PACKAGE …   installs PACKAGE where PROGRAM is not on the path
+#   need_c_compiler                   gcc and the C library's headers
 #   need_rust                         a Rust toolchain of the version that Cargo.toml asks for
+#   need_rust_linters                 its Clippy and rustfmt; a build with .config/gate.toml runs Clippy
 #   need_docker_client                Debian's docker client, unpacked below target/, never installed
 #   need_docker_proxy                 the same for docker-proxy
-#   need_test_tools                   the programs that the unit and integration tests run
-#   need_gate_tools                   those, a toolchain and the linters
+#   need_isolation_tools              the programs that tests/lib/isolate.sh runs
+#   need_smoke_tools                  those, and the programs that the tests in tests/it/smoke.txt run
+#   need_test_tools                   those, and the programs that the other integration tests run
+#   need_systemd_tools                the programs that tests/systemd.sh runs
+#   need_script_linters               the linters for shell and Python
+#   need_gate_tools                   everything that `tests/run.sh --all` installs, except actionlint
 #   need_node_modules                 the npm packages of tests/long/dashboard/package-lock.json, below target/
 #   need_actionlint                   actionlint, below target/; ends the stage as not run if it is unavailable
 #   give_back                         what was built belongs to who called sudo: their own builds go on there
@@ -91,6 +97,12 @@ need_packages() {
   [ ${#missing[@]} = 0 ] || apt_get "${missing[@]}"
 }
 
+need_c_compiler() {
+  need_packages cc:gcc
+  # The package gcc only recommends the C library.
+  [ -e /usr/include/stdio.h ] || apt_get libc6-dev
+}
+
 rust_version_wanted() { sed -n 's/^rust-version = "\(.*\)"/\1/p' "$top/Cargo.toml"; }
 
 rust_is_new_enough() {
@@ -103,17 +115,30 @@ rust_is_new_enough() {
 need_rust() {
   [ -d "$HOME/.cargo/bin" ] && PATH="$HOME/.cargo/bin:$PATH"
   rust_is_new_enough && return
-  need_packages cc:gcc make:make
+  need_c_compiler
   apt_lists
   if apt_has rustup; then
     apt_get rustup
-    rustup toolchain install stable --profile minimal -c rustfmt -c clippy
+    rustup toolchain install stable --profile minimal
     rustup default stable
   else
     # Debian's toolchain for its browsers is kept new where the release's own is old.
-    apt_get rustc-web cargo-web rustfmt-web rust-web-clippy
+    apt_get rustc-web cargo-web
   fi
   rust_is_new_enough || die "a Rust toolchain of $(rust_version_wanted) or newer is needed (https://rustup.rs)"
+}
+
+need_rust_linters() {
+  # rustup provides these programs even without their components, but then they fail.
+  if clippy-driver --version &>/dev/null && rustfmt --version &>/dev/null; then
+    return
+  elif command -v rustup >/dev/null; then
+    rustup component add clippy rustfmt
+  elif dpkg --status rustc-web &>/dev/null; then
+    apt_get rustfmt-web rust-web-clippy
+  else
+    apt_get rustfmt rust-clippy
+  fi
 }
 
 # Prints the path of the binary that cargo builds for this machine. $1 is debug, demo or release.
@@ -151,22 +176,39 @@ need_docker_proxy() {
   [ -n "$DOCKER_PROXY" ] || die "docker.io holds no docker-proxy"
 }
 
-need_test_tools() {
-  need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
-    setcap:libcap2-bin /usr/bin/sqlite3:sqlite3 avahi-daemon:avahi-daemon \
-    strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
-    docker-registry:docker-registry openssl:openssl nginx:nginx-light \
-    dnsmasq:dnsmasq-base openvpn:openvpn mkfs.ext4:e2fsprogs losetup:mount \
-    dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
-    iptables-legacy:iptables bsdtar:libarchive-tools zstd:zstd ps:procps python3:python3
-  [ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata
+need_isolation_tools() { need_packages ip:iproute2 nft:nftables ps:procps unshare:util-linux tar:tar; }
+
+need_smoke_tools() {
+  need_isolation_tools
+  need_packages runc:runc busybox:busybox-static nginx:nginx-light
   need_docker_client
 }
 
+need_test_tools() {
+  need_smoke_tools
+  need_c_compiler
+  need_packages make:make setcap:libcap2-bin /usr/bin/sqlite3:sqlite3 avahi-daemon:avahi-daemon \
+    strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
+    docker-registry:docker-registry openssl:openssl \
+    dnsmasq:dnsmasq-base openvpn:openvpn mkfs.ext4:e2fsprogs losetup:mount \
+    dig:bind9-dnsutils htpasswd:apache2-utils prlimit:util-linux \
+    iptables-legacy:iptables bsdtar:libarchive-tools zstd:zstd python3:python3 strip:binutils
+  [ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata
+}
+
+need_systemd_tools() {
+  need_packages /lib/systemd/systemd:systemd ip:iproute2 nft:nftables runc:runc python3:python3 curl:curl \
+    strip:binutils pgrep:procps
+}
+
+need_script_linters() { need_packages shellcheck:shellcheck pyflakes3:pyflakes3 mypy:mypy; }
+
 need_gate_tools() {
   need_test_tools
-  need_packages shellcheck:shellcheck pyflakes3:pyflakes3 mypy:mypy strip:binutils /lib/systemd/systemd:systemd
+  need_systemd_tools
+  need_script_linters
   need_rust
+  need_rust_linters
   need_node_modules
 }
 

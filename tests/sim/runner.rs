@@ -222,7 +222,7 @@ pub(crate) fn run_seeds_with_events(
         return Err(format!("{} seeds failed", failed.len()));
     }
     known?;
-    if missing.is_empty() || seeds == 1 { Ok(()) } else { Err(format!("no seed had {missing:?}")) }
+    if missing.is_empty() || seeds <= 1 { Ok(()) } else { Err(format!("no seed had {missing:?}")) }
 }
 
 /// Totals over all tests in this process.

@@ -56,7 +56,8 @@ machine_state >/tmp/before
 for part; do
   case $part in
   demo) tests/demo.sh && tests/demo.sh --clean ;;
-  gate) tests/run.sh ;;
+  quick) tests/run.sh ;;
+  gate) tests/run.sh --all ;;
   *) tests/run.sh "$part" ;;
   esac || die "$part failed"
   machine_state >/tmp/after

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Runs the README's two commands from a fresh clone of HEAD, on a machine that has just booted with
-# systemd and an empty /run. Docker and an installed skep run there, and must not change.
-#   usage: sudo tests/long/clone/run.sh [gate] [demo] [STAGE_OF_THE_GATE…]    (default: gate demo)
+# Runs the README's commands that need root from a fresh clone of HEAD, on a machine that has just
+# booted with systemd and an empty /run. Docker and an installed skep run there, and must not change.
+#   usage: sudo tests/long/clone/run.sh [quick] [gate] [demo] [STAGE…]    (default: quick gate demo)
+# `quick` is a plain tests/run.sh, and `gate` adds --all. The first part's time includes the dependencies.
 # SKEP names the binary to install.
 #
 # The machine is tests/lib/sandbox.sh. It has no network, so it gets this machine's packages, crates
@@ -10,7 +11,7 @@ set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
 
-[ $# -gt 0 ] || set -- gate demo
+[ $# -gt 0 ] || set -- quick gate demo
 need_skep debug
 need_gate_tools
 need_actionlint

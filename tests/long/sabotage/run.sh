@@ -8,6 +8,7 @@ top=$(cd "$(dirname "$0")/../../.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 need_rust
+need_rust_linters
 work=$top/target/sabotage
 rm -rf "$work/tree"
 mkdir -p "$work/tree"
