@@ -5,6 +5,10 @@
 //! successor reports `Ready`. With start-first, the successor may start as soon as it has a node.
 //! All of this follows from the tasks in the store, so a new leader continues a handover.
 //!
+//! A drain hands over the only replica of a Compose service in the same way, always stop-first
+//! ([`is_leaving`]). A successor that fails to prepare is retried with the restart backoff. If no
+//! node can take the successor, as with local data, there is nothing to prepare and the replica stops.
+//!
 //! Outside a stop-first update, a task that shares nothing with a stopping task of its slot does
 //! not wait out that task's stop grace period ([`may_overlap`]).
 //!
@@ -12,12 +16,13 @@
 //! exception is the restart of a container, whose writable layer only one task can mount.
 
 use super::transaction::Transaction;
-use super::{update, volumes};
+use super::{moves, restart, update, volumes};
 use crate::base::id::TaskId;
+use crate::base::time::Span;
 use crate::logic::data::exclusive_volume;
 use crate::logic::store::Store;
-use crate::model::node::NodeState;
-use crate::model::service::{MountKind, PublishMode, TaskSpec};
+use crate::model::node::{Availability, NodeState};
+use crate::model::service::{Mode, MountKind, PublishMode, TaskSpec};
 use crate::model::task::{Task, TaskState};
 
 /// Whether an update keeps this outdated task until its successor is prepared.
@@ -32,11 +37,64 @@ pub(super) fn is_serving(tx: &Transaction<'_>, task: &Task) -> bool {
         && (!tx.is_lost(task) || volumes::is_on_claimed_node(tx, task))
 }
 
+/// Whether a drain keeps this task until its successor is prepared.
+pub(super) fn is_leaving(tx: &Transaction<'_>, task: &Task) -> bool {
+    let node = task.node.and_then(|id| tx.store.node(id));
+    node.is_some_and(|it| it.spec.availability == Availability::Drain)
+        && task.is_from_compose()
+        && tx.service().spec.mode == (Mode::Replicated { replicas: 1 })
+        && restart::may_reschedule(tx.service())
+        && is_serving(tx, task)
+        && !tx.is_lost(task)
+        && !moves::delays_drain(tx, task)
+}
+
+fn has_leaving(tx: &Transaction<'_>, ids: &[TaskId]) -> bool {
+    ids.iter().filter_map(|id| tx.task(*id)).any(|it| is_leaving(tx, it))
+}
+
+/// Creates the successor of each leaving task that has none.
+pub(super) fn replace_leaving(tx: &mut Transaction<'_>) {
+    for (key, ids) in &tx.slots().occupied {
+        let tasks = || ids.iter().filter_map(|id| tx.task(*id));
+        let mut desired = tasks().filter(|it| it.should_run() && !tx.is_lost(it)).peekable();
+        if desired.peek().is_some() && desired.all(|it| is_leaving(tx, it)) {
+            // Only a successor that this transaction has given up counts, not an earlier failure.
+            let was_desired = |it: &Task| tx.store.task(it.id).is_some_and(|it| it.should_run());
+            let failed = tasks().rfind(|it| restart::exited_on_its_own(it) && was_desired(it));
+            let delay = failed.map_or(Span::ZERO, |it| restart::delay(tx, it, ids));
+            tx.create(*key, TaskState::Ready, delay);
+        }
+    }
+}
+
+/// Stops the leaving tasks whose successors have found no node, or may already start.
+pub(super) fn stop_leaving(tx: &mut Transaction<'_>) {
+    let store = tx.store;
+    let is_preparing = |it: &Task| it.is_assigned() && it.desired < TaskState::Running;
+    // The successor of a member gets its node only when the owner has left.
+    let awaits_owner = |member: &Task| {
+        let mut tasks = member.node.into_iter().flat_map(|node| store.tasks_of_node(node));
+        let is_owner =
+            |it: &Task| member.spec.sharing().joined().any(|name| *name == it.service_name);
+        tasks.any(|it| it.is_active() && is_owner(it))
+    };
+    for ids in tx.slots().occupied.values() {
+        let tasks = || ids.iter().filter_map(|id| tx.task(*id));
+        if !tasks().any(is_preparing) {
+            let leaving = tasks().filter(|it| is_leaving(tx, it) && !awaits_owner(it));
+            for id in Vec::from_iter(leaving.map(|it| it.id)) {
+                tx.set_desired(id, TaskState::Shutdown);
+            }
+        }
+    }
+}
+
 /// The slot's tasks that are desired to run and that `task` will replace.
 pub(super) fn predecessors(tx: &Transaction<'_>, slot: &[TaskId], task: &Task) -> Vec<TaskId> {
     let precedes = |other: &Task| {
         let should_run = other.is_active() && other.desired >= TaskState::Running;
-        let differs = || tx.is_outdated(other) || tx.is_outdated(task);
+        let differs = || tx.is_outdated(other) || tx.is_outdated(task) || is_leaving(tx, other);
         other.id != task.id && should_run && !tx.is_lost(other) && differs()
     };
     slot.iter().copied().filter(|id| tx.task(*id).is_some_and(precedes)).collect()
@@ -58,6 +116,8 @@ pub(super) fn discard_successors(tx: &mut Transaction<'_>) {
     let paused = update::is_paused(tx.service());
     let slots = tx.slots();
     for ids in slots.occupied.values().filter(|ids| ids.len() > 1) {
+        // A drain needs the successor whatever the state of the update.
+        let paused = paused && !has_leaving(tx, ids);
         for id in ids {
             let unneeded = |task: &Task| {
                 let superseded = task.desired < TaskState::Running && tx.is_outdated(task);
@@ -82,7 +142,8 @@ pub(super) fn take_over(tx: &mut Transaction<'_>, task: &Task, old: &[TaskId]) -
         .iter()
         .any(|id| tx.task(*id).is_some_and(|it| it.container_id() == task.container_id()));
     // If both do not fit on the node at once, start-first would wait forever.
-    let starts_first = !is_restart && !task.is_sole_replica && update::starts_first(tx);
+    let starts_first =
+        !is_restart && !task.is_sole_replica && !has_leaving(tx, old) && update::starts_first(tx);
     if starts_first && tx.nodes().fits_without_replacing(task) {
         return true;
     }

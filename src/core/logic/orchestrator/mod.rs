@@ -146,8 +146,10 @@ pub fn reconcile(
         }
         restart::retry(tx);
         handover::discard_successors(tx);
+        handover::replace_leaving(tx);
     }
     outcome.has_pending = placement::place_tasks(tx);
+    handover::stop_leaving(tx);
     update::park_unplaced(tx, service_state.update.as_mut(), wake);
     restart::promote(tx, service_state, wake);
     nodes::cancel_failed_moves(tx, service_state);

@@ -1,7 +1,8 @@
 //! Handles tasks whose node is drained, no longer suitable, removed, down or back.
 //!
 //! * **Drained or unsuitable:** the task is shut down, and its successor waits for that unless the
-//!   two may overlap. A drain leaves a task to the move of its volume, if there is one.
+//!   two may overlap. A drain leaves a task to the move of its volume, if there is one, and a single
+//!   Compose replica to [`handover`].
 //! * **Disk full:** a task that is still being prepared moves, if a node with space can run it.
 //! * **Removed:** the task is orphaned and replaced immediately. With `on_disconnect=stop`, that
 //!   happens only after the worker's lease, because the node may still be running it.
@@ -164,6 +165,7 @@ fn check_eviction(tx: &Transaction<'_>, task: &Task) -> Eviction {
     }
     match node.spec.availability {
         Availability::Drain if moves::delays_drain(tx, task) => Eviction::Keep,
+        Availability::Drain if handover::is_leaving(tx, task) => Eviction::Keep,
         Availability::Drain => Eviction::Drained,
         Availability::Pause => Eviction::Keep,
         Availability::Active
@@ -277,7 +279,8 @@ fn active_task(
         Some(NodeState::Down) => Reachability::Lost,
     };
     // A moving task stops once its replacement runs, as in a start-first update.
-    let moves = service_state.moving.values().any(|old| *old == id);
+    let moves =
+        service_state.moving.values().any(|old| *old == id) || handover::is_leaving(tx, task);
     let (outdated, adopted) = (moves || tx.is_outdated(task), task.adopted_from.is_some());
     let state = task.status.state;
     let is_working = state == TaskState::Running

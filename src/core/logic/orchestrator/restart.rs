@@ -183,7 +183,7 @@ pub(super) fn exited_on_its_own(task: &Task) -> bool {
 }
 
 /// How long a successor waits.
-fn delay(tx: &Transaction<'_>, task: &Task, slot: &[TaskId]) -> Span {
+pub(super) fn delay(tx: &Transaction<'_>, task: &Task, slot: &[TaskId]) -> Span {
     let service = tx.service();
     let base_delay = service.spec.task.restart.delay;
     let tasks = slot.iter().rev().filter_map(|id| tx.task(*id));

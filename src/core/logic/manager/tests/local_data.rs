@@ -6,6 +6,7 @@ use crate::base::id::NodeId;
 use crate::logic::fixture;
 use crate::logic::manager::io::{Command, Input, Report};
 use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use crate::model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
 use crate::model::node::{Availability, NodeSpec, NodeState};
 use crate::model::service::sharing::Share;
@@ -607,4 +608,42 @@ fn no_constraint_takes_an_owner_away_from_the_data_of_its_member() {
     swarm.assert_waits("vpn", "\"data\" is on pi2, which does not satisfy the constraints");
     swarm.0.update_service("vpn", |it| it.task.placement.constraints.clear());
     swarm.assert_runs_on(&["vpn", "app"], "pi2");
+}
+
+#[test]
+fn a_drain_keeps_a_compose_group_until_the_successor_of_its_owner_is_prepared() {
+    for has_data in [false, true] {
+        let mut swarm = Swarm::at_level(FEATURE_LEVEL, &[]);
+        swarm.describe(1, vec![copy("data", 11, 0)], &[]);
+        [2, 3].into_iter().for_each(|node| swarm.set_availability(node, Availability::Pause));
+        for (name, mode) in [("vpn", "shareable"), ("app", "service:vpn")] {
+            swarm.create(name, if has_data && name == "app" { &["data"] } else { &[] }, |it| {
+                let labels =
+                    [PROJECT, SERVICE, ONE_OFF].map(|key| (key.to_owned(), name.to_owned()));
+                it.task.container.labels.extend(labels);
+                it.task.container.options.sharing.network = Share::parse(mode).unwrap();
+            });
+        }
+        swarm.assert_runs_on(&["vpn", "app"], "pi1");
+        swarm.set_availability(2, Availability::Active);
+        swarm.set_availability(1, Availability::Drain);
+        swarm.0.advance(60);
+        let runs = |swarm: &Swarm| {
+            ["vpn", "app"].map(|name| {
+                swarm
+                    .0
+                    .tasks(name)
+                    .iter()
+                    .any(|it| it.is_active() && it.node == Some(NodeId::new(1)))
+            })
+        };
+        if has_data {
+            (0..2).for_each(|_| swarm.run_workers());
+            assert_eq!(runs(&swarm), [false; 2], "the group waits for its data");
+        } else {
+            assert_eq!(runs(&swarm), [true; 2], "{}", swarm.0.text);
+            swarm.run_workers();
+            swarm.assert_runs_on(&["vpn", "app"], "pi2");
+        }
+    }
 }

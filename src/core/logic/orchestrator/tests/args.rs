@@ -3,6 +3,7 @@
 use crate::base::id::NetworkId;
 use crate::base::time::Span;
 use crate::logic::fixture;
+use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use crate::model::node::Platform;
 use crate::model::service::{
     Device, FailureAction, Mode, Mount, NetworkAttachment, OnDisconnect, PublishMode,
@@ -71,6 +72,11 @@ pub(super) fn apply_options(spec: &mut ServiceSpec, text: &str) {
                     max_concurrent: number(max_concurrent),
                     total: number(total),
                 };
+            }
+            "compose" => {
+                let labels = [(PROJECT, value), (SERVICE, "web"), (ONE_OFF, "False")];
+                spec.labels = labels.map(|(key, it)| (key.to_owned(), it.to_owned())).into();
+                spec.task.container.labels.clone_from(&spec.labels);
             }
             "schedule" => spec.schedule = fixture::schedule(value),
             "disconnect" => spec.task.on_disconnect = OnDisconnect::Stop,

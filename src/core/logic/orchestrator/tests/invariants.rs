@@ -5,7 +5,7 @@ use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::logic::data::{NamedMount, named_mounts};
-use crate::logic::orchestrator::{Transaction, jobs, restart, update, volumes};
+use crate::logic::orchestrator::{Transaction, handover, jobs, restart, update, volumes};
 use crate::logic::scheduler::NodeTable;
 use crate::logic::store::Lease;
 use crate::model::node::NodeState;
@@ -39,7 +39,8 @@ impl Harness {
         tx.set_service(service.as_ref().clone());
         for (slot, tasks) in self.tasks_by_slot() {
             let active = || tasks.iter().filter(|task| task.is_active());
-            let up_to_date = || active().filter(|task| !tx.is_outdated(task));
+            let is_old = |task: &Task| tx.is_outdated(task) || handover::is_leaving(&tx, task);
+            let up_to_date = || active().filter(|task| !is_old(task));
             let is_unreachable =
                 |task: &&&Task| self.is_node_in(task, &[NodeState::Unknown, NodeState::Down]);
             let moves = self.service_state.moving.values();
@@ -51,7 +52,7 @@ impl Harness {
                     && (volumes::is_on_claimed_node(&tx, task) || update::is_paused(service));
                 stranded && tx.is_outdated(task)
             };
-            let old = active().filter(|task| tx.is_outdated(task) && !is_retained(task)).count();
+            let old = active().filter(|task| is_old(task) && !is_retained(task)).count();
             assert!(reachable <= 1, "{reachable} desired in slot {slot:?}: {tasks:#?}");
             assert!(up_to_date().count() <= 2, "too many desired in slot {slot:?}: {tasks:#?}");
             let generations = old + up_to_date().count().min(1);
@@ -77,7 +78,12 @@ impl Harness {
         for task in self.store.tasks() {
             for lease in &task.addresses {
                 let holder = self.store.lease(lease.network, lease.address);
-                assert_eq!(holder, Some(Lease::Task(task.id)));
+                let expected = if task.borrows(lease) {
+                    Lease::Service(task.service)
+                } else {
+                    Lease::Task(task.id)
+                };
+                assert_eq!(holder, Some(expected));
             }
         }
     }

@@ -11,7 +11,7 @@
 //! service replicas=2 image=i mode=global condition=none|on-failure delay=5 attempts=3 window=60
 //!         parallelism=1 wait=5 monitor=5 action=pause|continue|rollback ratio=50 (%) order=start-first
 //!         back=pause|continue (action of a rollback) constraint=a==b max=1 arch=A memory=N gpu=N device=PATH port=N (of the node)
-//!         volume=NAME[:ro|:unpinned|:shareable|:nfs][,NAME…]
+//!         volume=NAME[:ro|:unpinned|:shareable|:nfs][,NAME…] compose=PROJECT
 //!         job=2/5 (concurrent/total) mode=global-job disconnect=stop network=N|none schedule=@hourly
 //! adopt N failed running (task N failed and its successor, made by its worker, runs)
 //! move N (to a better node) | unwanted N STATE (stopped without a successor, as by a merge)
@@ -609,6 +609,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
+    adoption, attempts, backoff, drain, failover, failure, global, history, home, global_port, host_port, jobs, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
     update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared, volumes_update
 }

@@ -173,6 +173,19 @@ proptest! {
     }
 
     #[test]
+    fn a_single_compose_replica_converges(
+        (options, events) in proptest::sample::select(vec![
+            "compose=app replicas=1",
+            "compose=app replicas=1 order=start-first",
+            "compose=app replicas=1 disconnect=stop",
+            "compose=app replicas=1 action=pause",
+            "compose=app replicas=1 volume=data",
+        ]).prop_flat_map(|options| (Just(options), events(replicated(options)))),
+    ) {
+        check_convergence(events, 1, options);
+    }
+
+    #[test]
     fn stop_on_disconnect_tasks_never_overlap(
         events in events(replicated("disconnect=stop")),
         replicas in 0..4usize,
