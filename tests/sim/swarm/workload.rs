@@ -386,7 +386,11 @@ impl World {
         if let Some(command) = self.retire_replaced_node() {
             return Some(command);
         }
-        if let Some(command) = self.standby_remedy().or_else(|| self.release_lost_volume()) {
+        let remedy = self.standby_remedy().or_else(|| self.release_lost_volume());
+        if let Some(Command::ReleaseVolume(name)) = &remedy {
+            self.volume_data.released.insert(name.clone());
+        }
+        if let Some(command) = remedy.or_else(|| self.reunite_released_group()) {
             return Some(command);
         }
         let inactive = |node: &&Arc<Node>| node.spec.availability != Availability::Active;

@@ -8,6 +8,7 @@ use crate::logic::data::{Catalog, Group, local_data, mounted_names, named_mounts
 use crate::logic::restore;
 use crate::logic::store::Store;
 use crate::model::lease::Lease;
+use crate::model::local_data::contains;
 use crate::model::service::{Labels, OnDisconnect, Service};
 use crate::model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
 use crate::model::task::{LEASE, LEASE_MARGIN, Task};
@@ -30,6 +31,8 @@ pub(crate) struct Plan {
     is_only_missing: bool,
     /// Why the standby must not take over.
     pub(crate) promotion_problem: Option<String>,
+    /// Claimed data that has joined the group since the last round.
+    uncopied: Option<String>,
     /// A service with a task on the holder that may be running.
     pub(crate) running: Option<String>,
     /// The same for a task without a lease, also if only its worker may still restart it.
@@ -80,6 +83,10 @@ impl Plan {
         let damage = data.iter().find_map(|name| catalog.problem(name, holder));
         let damage =
             damage.map(|it| format!("{it}. 'skep volume promote' uses the standby instead"));
+        let is_uncopied = |name: &&String| {
+            catalog.record(name).is_claimed_on(holder)
+                && !record.copied.data.iter().any(|it| contains(it, name))
+        };
         let busy = conflict(catalog, record, holder);
         let source = busy.clone().or_else(|| check_source(catalog, holder, &group).err());
         Self {
@@ -95,6 +102,7 @@ impl Plan {
                 .or(damage)
                 .or_else(|| record.is_unconfirmed.then(|| explain_unconfirmed(store, record))),
             promotion_problem: busy.or_else(|| check_target(catalog, record.node, &group).err()),
+            uncopied: group.names.iter().find(is_uncopied).cloned(),
             running: service_with(&users, &may_run),
             unfenced: service_with(&users, &is_unfenced),
             dead_after: held.fold(LEASE + LEASE_MARGIN, Span::max),
@@ -135,6 +143,17 @@ impl Plan {
             .as_ref()
             .map(|it| format!("service {it} has yet to restart with a lease"));
         self.group_problem(record).or(unfenced).or_else(|| self.promotion_problem.clone())
+    }
+
+    /// Why a promotion without a last round would leave the group's data on two nodes.
+    pub(crate) fn split_problem(&self) -> Option<String> {
+        let name = self.uncopied.as_ref()?;
+        Some(format!(
+            "{} has joined the group since the last round, and the standby has no copy of it: wait \
+             for a round or, if its node is lost, give that data up with 'skep volume release {}'",
+            describe(name),
+            argument(name)
+        ))
     }
 
     /// Why a promotion or a restore would leave out a volume or a writer.

@@ -204,9 +204,11 @@ impl World {
     /// Checks the point that a standby begins to publish, and makes it the group's content.
     pub(super) fn check_publication(&mut self, operation: &Operation, point: &Point) {
         let (index, now) = (group_of(&operation.name), self.progress_of(&operation.name));
+        // The user may have released the data that the standby lacks.
+        let is_whole = operation.data == GROUPS[index] || self.is_group_released(index);
         let (group, content) = (&mut self.standbys.groups[index], &point.files[&operation.name]);
         assert!(
-            operation.data == GROUPS[index] && point.files.values().all(|it| it == content),
+            is_whole && point.files.values().all(|it| it == content),
             "invariant_a_published_copy_is_one_round: {operation:?}"
         );
         let is_complete = std::mem::replace(&mut group.content, content.clone()) == *content;

@@ -5,6 +5,7 @@ use skep::base::time::Span;
 use skep::logic::manager::io::Command;
 use skep::model::service::{Mode, OnDisconnect, ServiceSpec};
 use skep::model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyCommand};
+use skep::model::volume_move::MoveCommand;
 
 use super::{GROUPS, group_of};
 use crate::swarm::workload::spec;
@@ -24,13 +25,12 @@ impl World {
         let Some(record) = self.pick(&records) else { return self.add_standby(group) };
         let begin = |goal| Some(Command::Standby(StandbyCommand::Begin { id: record.id, goal }));
         let is_holder_connected = self.is_holder_connected(&record);
-        match self.rng.below(40) {
+        let has_grown = self.uncopied_data(&record).is_some();
+        let command = match self.rng.below(40) {
             0..=2 if records.len() < 2 => self.add_standby(group),
             // A removal after a failed publication gives up the data.
             3 if !self.standbys.read_only.contains_key(&record.node) => Some(remove(&record)),
             4 | 5 => begin(Goal::Switchover),
-            // A forced promotion would split the group, which the model of its content cannot follow.
-            6 | 15..=30 if record.copied.data != GROUPS[group] => Some(Command::Read),
             6 if record.id.is_multiple_of(2) => {
                 Some(Command::Standby(StandbyCommand::PromoteDamaged { id: record.id }))
             }
@@ -47,7 +47,23 @@ impl World {
             31 => Some(self.change_delay(record)),
             32..=34 if !is_holder_connected => Some(self.change_delay(record)),
             _ => Some(Command::Read),
+        };
+        if has_grown
+            && matches!(
+                command,
+                Some(Command::Standby(StandbyCommand::Begin { goal: Goal::Promotion, .. }))
+            )
+        {
+            self.count("promotions of a group that has grown");
         }
+        command
+    }
+
+    /// Claimed data of the standby's group that no round has copied.
+    fn uncopied_data(&self, record: &Standby) -> Option<String> {
+        let names = GROUPS[group_of(&record.name)].iter().map(|it| (*it).to_owned());
+        let mut uncopied = names.filter(|it| !record.copied.data.contains(it));
+        uncopied.find(|it| !self.reference.store.volume(it).claims.is_empty())
     }
 
     pub(super) fn is_holder_connected(&self, record: &Standby) -> bool {
@@ -122,6 +138,22 @@ impl World {
         nodes.find(|node| group.iter().all(|it| node.volume(it).is_some())).map(|it| it.id)
     }
 
+    /// The release of a whole group may leave old copies of its data on two nodes. The user moves one.
+    pub(in crate::swarm) fn reunite_released_group(&self) -> Option<Command> {
+        let store = &self.reference.store;
+        let node = |text: &str| {
+            store.nodes().find(|it| text.ends_with(&it.display_name())).map(|it| it.id)
+        };
+        let mut waiting = store.tasks().filter(|it| self.scenario.standbys && it.is_active());
+        waiting.find_map(|task| {
+            let (first, second) = task.status.err.split_once(", but ")?;
+            let volume = first.split('"').nth(1)?.to_owned();
+            let is_released = self.is_group_released(group_of(&volume));
+            let start = MoveCommand::Start { volume, from: node(first), to: node(second) };
+            is_released.then_some(Command::MoveVolume(start))
+        })
+    }
+
     /// After the faults: promotes a standby whose holder was removed, or removes a useless one.
     pub(in crate::swarm) fn standby_remedy(&self) -> Option<Command> {
         let store = &self.reference.store;
@@ -137,6 +169,9 @@ impl World {
                 || (is_lost && record.copied.freshness == Freshness::Incomplete)
             {
                 return Some(remove(record));
+            }
+            if let Some(name) = self.uncopied_data(record).filter(|_| is_lost) {
+                return Some(Command::ReleaseVolume(name));
             }
             let promote = StandbyCommand::Begin { id: record.id, goal: Goal::Promotion };
             is_lost.then_some(Command::Standby(promote))

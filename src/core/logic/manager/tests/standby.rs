@@ -267,25 +267,37 @@ fn a_disk_that_fails_between_two_rounds_fails_over_before_the_next() {
 }
 
 #[test]
-fn a_service_waits_for_data_that_joined_its_group_after_the_promoted_round() {
-    for is_holder_dead in [false, true] {
-        let mut swarm = Swarm::with_standby(None);
-        swarm.describe(1, vec![copy("data", 11, 1), copy("new", 12, 0)], &[]);
-        swarm.create("app", &["data", "new"], |_| {});
-        swarm.begin(Goal::Promotion).unwrap();
-        swarm.run_workers();
-        swarm.end_phase().unwrap();
-        let published = Stamp::of_move(swarm.standby().step, "data");
-        swarm.describe(2, vec![copy("data", published.id, 2)], &[]);
-        swarm.end_phase().unwrap();
-        swarm.assert_waits("app", "volume \"data\" is on pi2, but volume \"new\" is on pi1");
-        if is_holder_dead {
-            swarm.set_state(1, NodeState::Down);
-            swarm.execute(Command::ReleaseVolume("new".into())).unwrap();
-            swarm.assert_runs_on(&["app", "db"], "pi2");
-        } else {
-            swarm.start("new", 2).unwrap();
-            assert_eq!(swarm.current().volumes, ["new"]);
-        }
-    }
+fn a_promotion_names_data_that_has_joined_the_group_since_the_last_round() {
+    const MISSING: &str = "volume \"new\" has joined the group since the last round";
+    let mut swarm = Swarm::with_standby(None);
+    swarm.describe(1, vec![copy("data", 11, 1), copy("new", 12, 0)], &[]);
+    swarm.create("app", &["data", "new"], |_| {});
+    assert_refused(swarm.begin(Goal::Promotion), MISSING);
+    swarm.assert_runs_on(&["app", "db"], "pi1");
+    swarm.set_state(1, NodeState::Down);
+    assert_refused(swarm.begin(Goal::Promotion), "'skep volume release new'");
+
+    swarm.execute(Command::ReleaseVolume("new".into())).unwrap();
+    swarm.begin(Goal::Promotion).unwrap();
+    swarm.end_phase().unwrap();
+    let published = Stamp::of_move(swarm.standby().step, "data");
+    swarm.describe(2, vec![copy("data", published.id, 2)], &[]);
+    swarm.end_phase().unwrap();
+    swarm.assert_runs_on(&["app", "db"], "pi2");
+}
+
+#[test]
+fn a_promotion_aborts_if_data_joins_the_group_while_its_tasks_stop() {
+    let mut swarm = Swarm::with_standby(None);
+    swarm.describe(1, vec![copy("data", 11, 1), copy("new", 12, 0)], &[]);
+    swarm.create("other", &["new"], |_| {});
+    swarm.begin(Goal::Promotion).unwrap();
+    swarm.create("app", &["data", "new"], |_| {});
+    swarm.end_phase().unwrap();
+    assert!(
+        swarm.standby().error.contains("\"new\" has joined the group"),
+        "{:?}",
+        swarm.standby()
+    );
+    swarm.assert_runs_on(&["app", "db", "other"], "pi1");
 }

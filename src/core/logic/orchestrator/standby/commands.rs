@@ -165,7 +165,7 @@ fn prepare(tx: &Transaction<'_>, record: &mut Standby, goal: Goal) -> Result<(),
     let plan = Plan::of(&tx.data, record);
     check_ready(tx, record.node)?;
     let problem = match goal {
-        Goal::Promotion => plan.promotion_problem,
+        Goal::Promotion => plan.promotion_problem.clone().or(plan.split_problem()),
         Goal::Failover if record.settings.failover_after.is_none() => {
             Some("automatic failover is off".to_owned())
         }
@@ -215,7 +215,11 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
         }
         Phase::Stopping(goal) => {
             let plan = Plan::of(&tx.data, &record);
-            if let Some(problem) = plan.group_problem(&record).filter(|_| goal != Goal::Promotion) {
+            let problem = match goal {
+                Goal::Promotion => plan.split_problem(),
+                _ => plan.group_problem(&record),
+            };
+            if let Some(problem) = problem {
                 return abort(tx, record, problem);
             }
             let has_lease =
