@@ -482,7 +482,6 @@ YAML
   deploy_stack "$NEW" 1 >/dev/null
   [ "$(stack_tasks)" = "$tasks" ] || die "a deploy has replaced a task at the new level"
   on 1 volume move "$swarm_dir/files" pi3 >/dev/null
-  wait_for app_db is_running app_db 1
   on 1 exec app_db.1 /bin/busybox test -e /files/kept || die "the bind has lost its file"
 }
 

@@ -25,11 +25,13 @@ mod phase;
 use crate::base::collections::BTreeSet;
 
 pub use self::coordinator::Coordinator;
-use super::data::mounted_names;
+use super::data::{has_started, mounted_names};
 use super::manager::io::View;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
+use crate::model::container::ContainerStanding;
 use crate::model::node::{Node, NodeState};
+use crate::model::service::{Mode, RestartCondition, Service};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume_move::{Phase, VolumeMove};
 
@@ -119,7 +121,7 @@ fn required_images<'a>(view: &'a View, current: &VolumeMove) -> BTreeSet<&'a str
 /// The state of the tasks that replace those that a move has stopped.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Successors {
-    /// A service whose task does not run yet.
+    /// A service whose task does not exist or does not run on the target yet.
     pub starting: Option<String>,
     /// The error of a task that was rejected or has failed on the target.
     pub error: Option<String>,
@@ -132,18 +134,39 @@ pub fn successors(view: &View, current: &VolumeMove) -> Successors {
     if !matches!(current.phase, Phase::Published | Phase::Completed) {
         return found;
     }
-    let is_successor = |task: &Task| {
-        task.meta.version > current.start_index()
-            && task.node.is_none_or(|node| node == current.to)
-            && current.services.iter().any(|name| name == task.service_name.as_str())
-            && mounted_volume(current, task).is_some()
+    let is_recent = |task: &Task| task.meta.version > current.start_index();
+    let is_on_target = |task: &Task| task.node == Some(current.to);
+    // A task that shares namespaces follows its group, also without a mount of its own.
+    let follows = |task: &Task| task.spec.sharing().is_used();
+    let has_moved = |task: &Task| {
+        current.services.iter().any(|name| name == task.service_name.as_str())
+            && (mounted_volume(current, task).is_some() || follows(task))
     };
-    for task in view.tasks.iter().filter(|task| is_successor(task)) {
+    // The slot is empty, and the orchestrator has yet to fill it.
+    let lacks_successor = |task: &Task| {
+        let refills =
+            |it: &Service| matches!(it.spec.mode, Mode::Replicated { .. }) && !it.spec.stopped;
+        let mut slot =
+            view.tasks.iter().filter(|it| (it.service, it.slot) == (task.service, task.slot));
+        (task.desired, task.status.state) == (TaskState::Shutdown, TaskState::Shutdown)
+            && task.standing != ContainerStanding::Stopped
+            && task.spec.restart.condition != RestartCondition::None
+            && is_recent(task)
+            && view.services.iter().any(|it| it.id == task.service && refills(it))
+            && !slot
+                .any(|it| it.should_run() || (is_on_target(it) && is_recent(it) && it.has_run()))
+    };
+    for task in view.tasks.iter().filter(|task| has_moved(task)) {
         let (service, state) = (&task.service_name, task.status.state);
-        if matches!(state, TaskState::Rejected | TaskState::Failed) {
+        let runs = is_on_target(task) && state == TaskState::Running && has_started(task);
+        let is_expected = is_on_target(task) || task.node.is_none() || follows(task);
+        if matches!(state, TaskState::Rejected | TaskState::Failed)
+            && is_on_target(task)
+            && is_recent(task)
+        {
             let (host, err) = (&current.to_name, &task.status.err);
             found.error = Some(format!("service {service} has failed on {host}: {err}"));
-        } else if task.should_run() && state < TaskState::Running {
+        } else if (is_expected && task.may_start(state) && !runs) || lacks_successor(task) {
             found.starting = Some(service.to_string());
         }
     }

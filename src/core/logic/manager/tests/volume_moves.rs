@@ -1,17 +1,23 @@
 //! Tests of volume moves on a manager with three workers, pi1 to pi3.
 
+use std::sync::Arc;
+
 use super::Harness;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
 use crate::logic::fixture;
 use crate::logic::manager::io::{Command, Input, Report};
 use crate::logic::orchestrator::status;
-use crate::logic::volume_moves::{Step, next_step};
+use crate::logic::volume_moves::{Step, next_step, successors};
 use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::container::ContainerStanding;
 use crate::model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
+use crate::model::service::sharing::Share;
 use crate::model::service::{Mode, RestartCondition, ServiceSpec};
-use crate::model::task::TaskState;
+use crate::model::status::Wait;
+use crate::model::task::{Task, TaskState};
 use crate::model::volume::NodeVolume;
+use crate::model::volume_copy::Mismatch;
 use crate::model::volume_move::{LEVEL, MoveCommand, Phase, VolumeMove};
 
 pub(super) struct Swarm(pub Harness);
@@ -248,6 +254,86 @@ fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
     swarm.advance_to(Phase::Published);
     assert_eq!((swarm.claims("data"), swarm.placement("db")), ((vec![1], vec![2]), "pi1".into()));
     assert!(swarm.current().id > first);
+}
+
+/// Changes the stopped task and its successor. Returns whether the successor exists.
+type Case = fn(&mut Task, &mut Task) -> bool;
+
+fn report(task: &mut Task, state: TaskState) -> bool {
+    task.status.state = state;
+    true
+}
+
+#[test]
+fn a_move_waits_until_its_service_runs_on_the_target() {
+    use TaskState::{Complete, Failed, Ready, Running, Shutdown};
+    let mut swarm = Swarm::new(&["data"]);
+    swarm.create("db", &["data"], |_| {});
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Published);
+    let cases: [(&str, Case, &str); 11] = [
+        ("it runs", |_, new| report(new, Running), "done"),
+        ("it is prepared", |_, new| report(new, Ready), "starting"),
+        ("it has failed", |_, new| report(new, Failed), "failed"),
+        ("it has exited, and restarts", |_, new| report(new, Complete), "starting"),
+        ("its worker has stopped it", |_, new| report(new, Shutdown), "starting"),
+        ("it does not exist yet", |_, _| false, "starting"),
+        (
+            "it has exited for good",
+            |_, new| {
+                new.spec.restart.condition = RestartCondition::OnFailure;
+                report(new, Complete)
+            },
+            "done",
+        ),
+        (
+            "the user has stopped the replica",
+            |old, _| {
+                old.standing = ContainerStanding::Stopped;
+                false
+            },
+            "done",
+        ),
+        (
+            "it has waited since before the move",
+            |_, new| {
+                (new.node, new.meta.version) = (None, 1);
+                report(new, TaskState::Pending)
+            },
+            "starting",
+        ),
+        (
+            "it waits for its data after a reboot",
+            |_, new| {
+                let wait = Wait::Data { name: "data".to_owned(), mismatch: Mismatch::Outdated };
+                wait.message().clone_into(&mut new.status.message);
+                report(new, Running)
+            },
+            "starting",
+        ),
+        (
+            "it shares a network, and has yet to follow",
+            |old, new| {
+                new.spec.container.mounts.clear();
+                (new.node, new.spec.container.options.sharing.network) = (old.node, Share::Owner);
+                report(new, Running)
+            },
+            "starting",
+        ),
+    ];
+    let results = cases.map(|(name, change, _)| {
+        let mut view = swarm.0.manager.view();
+        let find = |should_run| view.tasks.iter().find(|it| it.should_run() == should_run).unwrap();
+        let [mut old, mut new] = [false, true].map(|it| Task::clone(find(it)));
+        let exists = change(&mut old, &mut new);
+        view.tasks = [old].into_iter().chain(exists.then_some(new)).map(Arc::new).collect();
+        let found = successors(&view, &swarm.current());
+        (
+            name,
+            found.error.map(|_| "failed").or(found.starting.map(|_| "starting")).unwrap_or("done"),
+        )
+    });
+    assert_eq!(results, cases.map(|(name, _, expected)| (name, expected)));
 }
 
 #[test]
