@@ -1,5 +1,7 @@
 //! Node endpoints: list, inspect, update, remove.
 
+use std::time::{Duration, Instant};
+
 use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find_described};
@@ -14,6 +16,11 @@ use crate::model::node::{Availability, Node, NodeSpec, NodeState, Role};
 use crate::model::volume::{argument, describe, is_bind};
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
+
+/// How long a request that needs a node waits while one reconnects. The refusal then stands.
+const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(10);
+
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `GET /nodes`.
 pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
@@ -140,6 +147,27 @@ fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
         )
     };
     volume_usage::pinned_to(view, node.id).into_iter().map(warning).collect()
+}
+
+/// Repeats a request that is refused with status 409 while a node is neither Ready nor Down, as after
+/// its promotion or an election.
+pub(super) fn retry_while_reconnecting<T>(
+    engine: &dyn Engine,
+    attempt: &dyn Fn(&View) -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
+    let is_reconnecting = |view: &View| view.nodes.iter().any(|it| it.1 == NodeState::Unknown);
+    let start = Instant::now();
+    loop {
+        let view = engine.view()?;
+        let result = attempt(&view);
+        if !result.as_ref().is_err_and(|it| it.status == 409)
+            || start.elapsed() >= RECONNECT_WAIT_MAX
+            || !(is_reconnecting(&view) || is_reconnecting(&*engine.view()?))
+        {
+            return result;
+        }
+        std::thread::sleep(RECONNECT_POLL_INTERVAL);
+    }
 }
 
 /// Resolves `name_or_id` to a node. A host that rejoins leaves a Down node with the same name, so a name

@@ -83,14 +83,16 @@ fn age_of_newest_point(engine: &dyn Engine, view: &View, record: &Standby) -> Op
 /// `POST /skep/standbys`.
 pub(super) fn add(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let request: json::StandbyRequest = request.json()?;
-    let (view, node) = (engine.view()?, &request.node);
-    let node = (!node.is_empty()).then(|| node::lookup(&view, node).map(|it| it.id)).transpose()?;
-    let measure =
-        |id, name: &str| smol::block_on(status(engine, &view, id, name, [true, false])).ok();
-    let command = Catalog::with_view(&view, |it| add_command(it, &request, node, &measure));
     let refusal =
         |reason| format!("cannot add a standby for {}: {reason}", describe(&request.name));
-    send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?)
+    node::retry_while_reconnecting(engine, &|view| {
+        let node = Some(&request.node).filter(|it| !it.is_empty());
+        let node = node.map(|it| node::lookup(view, it).map(|it| it.id)).transpose()?;
+        let measure =
+            |id, name: &str| smol::block_on(status(engine, view, id, name, [true, false])).ok();
+        let command = Catalog::with_view(view, |it| add_command(it, &request, node, &measure));
+        send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?)
+    })
 }
 
 /// `DELETE /skep/standbys/{id}`.
@@ -106,10 +108,12 @@ pub(super) fn promote(
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let goal = if request.query.flag("acceptLoss") { Goal::Promotion } else { Goal::Switchover };
-    if goal == Goal::Promotion && request.query.flag("allowDamaged") {
-        return send(engine, StandbyCommand::PromoteDamaged { id: number("the ID", id)? });
-    }
-    send(engine, StandbyCommand::Begin { id: number("the ID", id)?, goal })
+    let id = number("the ID", id)?;
+    let command = match goal == Goal::Promotion && request.query.flag("allowDamaged") {
+        true => StandbyCommand::PromoteDamaged { id },
+        false => StandbyCommand::Begin { id, goal },
+    };
+    node::retry_while_reconnecting(engine, &|_| send(engine, command.clone()))
 }
 
 /// `POST /skep/standbys/{id}/restore?point=NUMBER`.
@@ -119,12 +123,12 @@ pub(super) fn restore(
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let goal = Goal::Restore(number("point", request.query.text("point"))?);
-    let (id, view) = (number("the ID", id)?, engine.view()?);
-    view.standbys
-        .iter()
-        .filter(|it| it.id == id)
-        .try_for_each(|it| check_space(engine, &view, it))?;
-    send(engine, StandbyCommand::Begin { id, goal })
+    let id = number("the ID", id)?;
+    node::retry_while_reconnecting(engine, &|view| {
+        let mut found = view.standbys.iter().filter(|it| it.id == id);
+        found.try_for_each(|it| check_space(engine, view, it))?;
+        send(engine, StandbyCommand::Begin { id, goal })
+    })
 }
 
 /// Refuses a restore on a full disk, on which the stopped services might not start again.

@@ -29,12 +29,13 @@ pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
 pub(super) fn start(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let body: json::VolumeMoveRequest = request.json()?;
     let engine = api.engine.as_ref();
-    let view = engine.view()?;
-    let resolve = |name: &str| {
-        (!name.is_empty()).then(|| node::lookup(&view, name).map(|node| node.id)).transpose()
-    };
-    let (from, to) = (resolve(&body.from)?, resolve(&body.to)?);
-    send(engine, MoveCommand::Start { volume: body.volume.clone(), from, to })?;
+    node::retry_while_reconnecting(engine, &|view| {
+        let resolve = |name: &str| {
+            (!name.is_empty()).then(|| node::lookup(view, name).map(|node| node.id)).transpose()
+        };
+        let (from, to) = (resolve(&body.from)?, resolve(&body.to)?);
+        send(engine, MoveCommand::Start { volume: body.volume.clone(), from, to })
+    })?;
     let view = engine.view()?;
     let started = view.volume_moves.iter().rfind(|it| includes(it, &body.volume));
     let started = started.ok_or_else(|| not_moving(&body.volume))?;

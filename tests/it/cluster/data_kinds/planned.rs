@@ -170,7 +170,6 @@ fn a_drain_switches_to_the_standby_and_keeps_the_history() {
 fn a_drain_with_two_managers_prefers_the_standby_to_a_third_node() {
     let mut site = Site::with_all_kinds(3);
     site.run("node promote pi2");
-    super::takeover::wait_for_two_managers(&site);
     drain_and_switch_back(&mut site);
 }
 
@@ -333,7 +332,6 @@ fn a_new_mount_needs_space_and_a_removed_node_has_no_current_copy() {
 fn two_managers_move_data_off_a_full_disk() {
     let site = Site::from_nodes(vec![Node::start_on_small_disk(200 << 20), Node::start()]);
     site.run("node promote pi2");
-    super::takeover::wait_for_two_managers(&site);
     site.up("db: image: db, volumes: [data:/data]");
     // The history has to keep these bytes, so it does not fit on the full disk.
     site.run("compose exec -T db busybox dd if=/dev/urandom of=/data/rows bs=1M count=2");

@@ -52,10 +52,9 @@ fn wait_for_standbys(site: &Site, n: usize) {
     assert!(!status.contains("These "), "{status}");
 }
 
-pub(super) fn wait_for_two_managers(site: &Site) {
-    let expected = ["Leader:Ready\nReachable:Ready\n", "Reachable:Ready\nLeader:Ready\n"];
-    let line = "node ls --filter role=manager --format {{.ManagerStatus}}:{{.Status}}";
-    wait_for_output(site, line, expected[site.manager]);
+fn wait_for_two_managers(site: &Site) {
+    let expected = ["Leader\nReachable\n", "Reachable\nLeader\n"][site.manager];
+    wait_for_output(site, "node ls --format {{.ManagerStatus}}", expected);
 }
 
 /// Takes over, and writes the project's files with the printed command.
