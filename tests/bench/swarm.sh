@@ -4,8 +4,8 @@
 #
 # The machines are network namespaces of this one, so all of them share its cores and its disk.
 #
-#   sudo tests/bench/swarm.sh [form|node|leader|repeat|grace|loss|idle …]    (default: all)
-#   ROUNDS=30   rounds of form, node, leader, repeat and grace   LOSS_SECONDS=600      IDLE_SECONDS=60
+#   sudo tests/bench/swarm.sh [form|node|leader|dropout|repeat|grace|loss|idle …]    (default: all)
+#   ROUNDS=30   rounds of form, node, leader, dropout, repeat and grace   LOSS_SECONDS=600      IDLE_SECONDS=60
 #   NODES=3     machines of idle                     SKEP=path skips the release build
 #   BASELINE=path   a binary of release 0.6.0; idle managers may wake half as often as with it
 #
@@ -173,11 +173,28 @@ node() {
 
 leader() {
   echo "leader: kill -9 of its daemon, until another manager has taken a change"
+  kill_leaders 1000
+}
+
+dropout() {
+  echo "dropout: the leader's link is down for 2.3 s; 3 s later, the same as in the stage leader"
+  kill_leaders 10000 2.3
+}
+
+# Kills the leader in each round.   usage: kill_leaders BUDGET_MS [SECONDS_OF_AN_EARLIER_DROP_OUT]
+kill_leaders() {
   swarm_start "$skep" 3
   swarm_init manager manager
   on 1 service create -q -d --name web skep/hello >/dev/null
   local out=$swarm_dir round from n leads other
   for round in $(seq "$rounds"); do
+    if [ $# -gt 1 ]; then
+      leads=$(leading_machine)
+      machine_cut "$leads"
+      sleep "$2"
+      machine_plug "$leads"
+      sleep 3
+    fi
     leads=$(leading_machine)
     other=$((leads % 3 + 1))
     from=$(micros)
@@ -190,7 +207,7 @@ leader() {
     for n in 1 2 3; do swarm_ready 3 "$n"; done
   done
   told "leader dies: next service update is accepted" "$out/next"
-  p99_at_most "leader lost until the next write" 1000 "$out/next"
+  p99_at_most "leader lost until the next write" "$1" "$out/next"
   swarm_stop
 }
 
@@ -363,11 +380,11 @@ idle() {
   swarm_stop
 }
 
-[ $# -gt 0 ] || set -- form node leader repeat grace loss idle
+[ $# -gt 0 ] || set -- form node leader dropout repeat grace loss idle
 for part in "$@"; do
   case $part in
-    form | node | leader | repeat | grace | loss | idle) "$part" ;;
-    *) die "unknown part: $part (form, node, leader, repeat, grace, loss, idle)" ;;
+    form | node | leader | dropout | repeat | grace | loss | idle) "$part" ;;
+    *) die "unknown part: $part (form, node, leader, dropout, repeat, grace, loss, idle)" ;;
   esac
 done
 enforce_budgets

@@ -1,5 +1,6 @@
 //! Three managers on stalling SD cards or on Wi-Fi keep their leader, and fail no command. Some
-//! minutes after the fault has ended, they replace a dead leader as fast as before it.
+//! minutes after the fault has ended, they replace a dead leader as fast as before it. Until then,
+//! they replace it within [`SLOW_FAILOVER_MAX`].
 
 use skep::base::collections::{BTreeMap, BTreeSet};
 use skep::base::id::RequestId;
@@ -19,6 +20,8 @@ use crate::runner::{RunOptions, RunStats};
 const FAULT_PHASE: Span = Span::from_secs(600);
 const ELECTIONS_MAX: u64 = 2;
 const FAILOVER_MAX: Span = Span::from_secs(1);
+/// The budget after a drop-out. The README and the benchmarks quote it.
+const SLOW_FAILOVER_MAX: Span = Span::from_secs(10);
 const COMMAND_INTERVAL: Span = Span::from_secs(2);
 const COMMAND_TIMEOUT: Span = Span::from_secs(COMMAND_TIMEOUT_SECS);
 
@@ -118,7 +121,29 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     RunStats { span: Span(world.now.0), counts: world.counts }
 }
 
-/// The leader dies while the other disks stall for longer than a command waits without a quorum.
+/// The leader's frames are held back once for 2.3 to 7.3 s, which gives the longest election timeouts.
+/// The leader dies a few seconds later.
+fn check_failover_after_drop_out(seed: u64) {
+    let mut world = World::with_three_managers(seed);
+    let (leader, gap) = (world.leader().expect("a leader"), 2_300 + world.rng.below(5_000));
+    let end = world.now + Span::from_millis(gap);
+    world.jitter.stalls = vec![Vec::new(); 3];
+    (world.jitter.stalls[leader], world.jitter.fault) =
+        (vec![(world.now, end)], Some(Fault::Scans));
+    let pause = 2_000 + world.rng.below(3_000);
+    world.run_for(Span::from_millis(gap + pause));
+    world.crash(world.leader().expect("a leader"), true, FAULT_PHASE);
+    let start = world.now;
+    world.run_until(start + FAULT_PHASE, |it| it.leader().is_some());
+    let took = world.now.since(start);
+    assert!(
+        took <= SLOW_FAILOVER_MAX,
+        "liveness_failover_after_a_drop_out: {took:?}, gap of {gap} ms"
+    );
+}
+
+/// The leader dies while the other disks stall for longer than a command waits without a quorum. In a
+/// second swarm, it dies after a drop-out.
 pub(crate) fn run_slow_election(options: &RunOptions) -> RunStats {
     let mut world = World::with_three_managers(options.seed);
     let leader = world.leader().expect("a leader");
@@ -137,6 +162,7 @@ pub(crate) fn run_slow_election(options: &RunOptions) -> RunStats {
         "liveness_commands_succeed: {:?}",
         world.jitter.pending
     );
+    check_failover_after_drop_out(options.seed);
     RunStats { span: Span(world.now.0), counts: world.counts }
 }
 
