@@ -19,7 +19,7 @@ use crate::model::engine::standby as json;
 use crate::model::engine::state::StandbyState;
 use crate::model::node::NodeState;
 use crate::model::standby::{
-    EXCLUSION_LEVEL, Freshness, Goal, Method, Phase, Standby, StandbyCommand,
+    EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, Phase, Standby, StandbyCommand,
 };
 use crate::model::status::CANCELLED;
 use crate::model::update_labels::POINT_REQUEST;
@@ -198,8 +198,8 @@ pub(super) fn cancel_switchover(
     let record = view.standbys.iter().find(|it| {
         it.covers(name) && matches!(it.phase, Phase::Verifying | Phase::Stopping(Goal::Switchover))
     })?;
-    let error = CANCELLED.to_owned();
-    Some(send(engine, StandbyCommand::Abort { step: record.step, error }))
+    let (error, kind) = (CANCELLED.to_owned(), FailureKind::Cancelled);
+    Some(send(engine, StandbyCommand::Abort { step: record.step, error, kind }))
 }
 
 fn send(engine: &dyn Engine, command: StandbyCommand) -> Result<Reply, ApiError> {

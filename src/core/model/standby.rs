@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::encoding::schema::Since;
+use super::encoding::schema::{Advisory, Since};
 use super::encoding::wire::{self, Kind, WireError};
 use super::engine::state::StandbyState;
 use super::local_data::overlaps;
@@ -28,6 +28,9 @@ pub const PROMOTION_KIND_LEVEL: u32 = 11;
 
 /// The feature level from which a standby writes compact undo logs.
 pub(crate) const COMPACT_LOG_LEVEL: u32 = 11;
+
+/// The feature level from which the store keeps [`Standby::error_kind`].
+pub(crate) const ERROR_KIND_LEVEL: u32 = 12;
 
 /// The highest [`Settings::max_pause`]. A higher one is refused.
 pub const PAUSE_SECS_MAX: u64 = 20;
@@ -67,6 +70,33 @@ pub struct Standby {
     /// Of the promotion in progress.
     #[serde(with = "Since::<11>")]
     pub promotion: PromotionKind,
+    /// Of [`Self::error`], unless that was stored below [`ERROR_KIND_LEVEL`].
+    #[serde(with = "Since::<12>")]
+    pub error_kind: Option<FailureKind>,
+}
+
+/// The causes of a failed transfer or switchover that decide what happens next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailureKind {
+    #[default]
+    Other,
+    OutOfSpace,
+    /// A file that was not modified differs between the two nodes.
+    ContentMismatch,
+    Cancelled,
+}
+
+impl FailureKind {
+    /// The name in the API, and after a node's refusal of a transfer.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Other => "other",
+            Self::OutOfSpace => "out-of-space",
+            Self::ContentMismatch => "content-mismatch",
+            Self::Cancelled => "cancelled",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,6 +212,8 @@ pub enum StandbyCommand {
     Abort {
         step: u64,
         error: String,
+        #[serde(with = "Advisory::<12>")]
+        kind: FailureKind,
     },
     /// Begins a [`Goal::Promotion`] that accepts a damaged copy.
     PromoteDamaged {

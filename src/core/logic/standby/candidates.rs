@@ -32,6 +32,7 @@ pub(crate) fn find(
             copied: Copied { holder, data, images: <_>::default(), freshness },
             phase: Phase::Copying,
             error: String::new(),
+            error_kind: None,
             is_unconfirmed: false,
             promotion: <_>::default(),
             excluded: excluded.to_vec(),

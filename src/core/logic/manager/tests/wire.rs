@@ -34,7 +34,9 @@ use crate::model::protocol::delivery::{Content, Delivery, Key};
 use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
 use crate::model::service::sharing::{Share, Sharing};
 use crate::model::service::{ContainerOptions, LocalNetwork};
-use crate::model::standby::{self, Copied, Freshness, Goal, Settings, Standby, StandbyCommand};
+use crate::model::standby::{
+    self, Copied, FailureKind, Freshness, Goal, Settings, Standby, StandbyCommand,
+};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::{ClaimCommand, NodeVolume};
 use crate::model::volume_copy::{ClaimedCopy, Stamp};
@@ -546,6 +548,7 @@ fn standby_record(phase: standby::Phase) -> Standby {
         copied,
         phase,
         error,
+        error_kind: None,
         is_unconfirmed: true,
         promotion: <_>::default(),
         excluded: Vec::new(),
@@ -562,7 +565,7 @@ fn standby_commands() -> Vec<StandbyCommand> {
     commands.extend(
         FRESHNESS.map(|freshness| Update { step, copied: Copied { freshness, ..copied.clone() } }),
     );
-    commands.extend([Advance { step }, Abort { step, error }]);
+    commands.extend([Advance { step }, Abort { step, error, kind: FailureKind::Other }]);
     commands
 }
 
@@ -696,4 +699,26 @@ fn level_11_messages() {
     };
     golden.add("container", &assignments(task), wire::encode_assignments, wire::decode_assignments);
     expect_file!["../../../../../tests/data/wire/messages-level-11.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_12_messages() {
+    use FailureKind::{Cancelled, ContentMismatch, Other, OutOfSpace};
+    let (mut golden, kinds) = (Golden::new(12), [Other, OutOfSpace, ContentMismatch, Cancelled]);
+    assert_exhaustive(&kinds);
+    for kind in kinds {
+        let record = Standby { error_kind: Some(kind), ..standby_record(standby::Phase::Copying) };
+        let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
+        let name = format!("standby.{}", kind.as_str());
+        golden.add(&name, &record, encode, |it| Standby::decode(it).map_err(CodecError::Wire));
+    }
+    let abort =
+        |kind| Command::Standby(StandbyCommand::Abort { step: 301, error: "e".into(), kind });
+    golden.add_command(abort(Cancelled));
+    let [cancel, plain] = [Cancelled, Other].map(|kind| {
+        let request = ForwardedCommand { request: RequestId::new(11), command: abort(kind) };
+        wire::encode_command(&request, 11).unwrap()
+    });
+    assert_eq!(cancel, plain, "an older leader gets no kind");
+    expect_file!["../../../../../tests/data/wire/messages-level-12.txt"].assert_eq(&golden.text);
 }

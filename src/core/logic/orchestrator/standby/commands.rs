@@ -10,8 +10,8 @@ use crate::logic::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
 use crate::model::lease::Lease;
 use crate::model::node::NodeState;
 use crate::model::standby::{
-    Freshness, Goal, PROMOTION_KIND_LEVEL, Phase, PromotionKind, STANDBYS_MAX, Settings, Standby,
-    StandbyCommand,
+    ERROR_KIND_LEVEL, FailureKind, Freshness, Goal, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
+    STANDBYS_MAX, Settings, Standby, StandbyCommand,
 };
 use crate::model::volume::describe;
 use crate::model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
@@ -41,7 +41,7 @@ pub(crate) fn execute(
         PromoteDamaged { .. } => promote_damaged(tx, record?),
         Update { copied, .. } => put(tx, Standby { copied, ..record? }),
         Advance { .. } => advance(tx, record?),
-        Abort { error, .. } => abort(tx, record?, error),
+        Abort { error, kind, .. } => abort(tx, record?, kind, error),
     };
     result.map_err(CommandError::Conflict)
 }
@@ -210,7 +210,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
             let mut next = record.clone();
             match prepare(tx, &mut next, Goal::Switchover) {
                 Ok(()) => enter(tx, next, Phase::Stopping(Goal::Switchover)),
-                Err(problem) => abort(tx, record, problem),
+                Err(problem) => abort(tx, record, FailureKind::Other, problem),
             }
         }
         Phase::Stopping(goal) => {
@@ -220,7 +220,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
                 _ => plan.group_problem(&record),
             };
             if let Some(problem) = problem {
-                return abort(tx, record, problem);
+                return abort(tx, record, FailureKind::Other, problem);
             }
             let has_lease =
                 tx.last_contact(holder).is_some_and(|it| tx.now.mono < it + plan.dead_after);
@@ -232,7 +232,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
             }
             match (goal, plan.promotion_problem) {
                 (Goal::Restore(_), _) => enter(tx, record, Phase::Restoring),
-                (_, Some(problem)) => abort(tx, record, problem),
+                (_, Some(problem)) => abort(tx, record, FailureKind::Other, problem),
                 (_, None) => switch_claims(tx, record),
             }
         }
@@ -249,7 +249,9 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
             record.copied.freshness = Freshness::Behind;
             enter(tx, record, Phase::Copying)
         }
-        Phase::Copying | Phase::Restoring | Phase::Removing => abort(tx, record, String::new()),
+        Phase::Copying | Phase::Restoring | Phase::Removing => {
+            abort(tx, record, FailureKind::Other, String::new())
+        }
     }
 }
 
@@ -285,8 +287,14 @@ fn shorten_expired_leases(tx: &mut Transaction<'_>, record: &Standby) {
     }
 }
 
-fn abort(tx: &mut Transaction<'_>, record: Standby, mut error: String) -> Result<(), String> {
+fn abort(
+    tx: &mut Transaction<'_>,
+    mut record: Standby,
+    kind: FailureKind,
+    mut error: String,
+) -> Result<(), String> {
     error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    record.error_kind = tx.data.has_level(ERROR_KIND_LEVEL, &[]).then_some(kind);
     match record.phase {
         // The claims have switched, so the phase continues. The error lets the user end it.
         Phase::Publishing if tx.store.node(record.node).is_some() => {

@@ -84,6 +84,7 @@ impl Merge {
             copied: Copied { holder, data, images: <_>::default(), freshness },
             phase: Phase::Copying,
             error: String::new(),
+            error_kind: None,
             is_unconfirmed: !is_confirmed,
             promotion: <_>::default(),
             excluded: earlier

@@ -15,7 +15,8 @@ use crate::model::lease::format_span;
 use crate::model::node::NodeState;
 use crate::model::restore_point::Reason;
 use crate::model::standby::{
-    Copied, Freshness, Goal, NodeAction, Phase, PromotionKind, Standby, StandbyCommand, Summary,
+    Copied, FailureKind, Freshness, Goal, NodeAction, Phase, PromotionKind, Standby,
+    StandbyCommand, Summary,
 };
 use crate::model::status::{is_content_mismatch, is_out_of_space};
 use crate::model::volume_move::EPOCH_SHIFT;
@@ -184,7 +185,7 @@ impl Tracker {
             // The promotion or restore may have ended long ago.
             Phase::Verifying | Phase::Stopping(_) if is_recovered => {
                 let error = "the swarm was recovered or restored from a backup".to_owned();
-                self.propose(StandbyCommand::Abort { step, error }, cx);
+                self.abort(FailureKind::Other, error, cx);
                 return Vec::new();
             }
             Phase::Copying => return self.copy_job(cx),
@@ -212,7 +213,7 @@ impl Tracker {
         };
         (self.waiting, self.published_at) = (Some(error.clone()), None);
         if cx.leader.store().node(node).is_none() {
-            self.propose(StandbyCommand::Abort { step, error }, cx);
+            self.abort(FailureKind::Other, error, cx);
         }
         Vec::new()
     }
@@ -235,7 +236,7 @@ impl Tracker {
 
     /// The job of `Stopping`. Empty while a task may still write.
     fn last_round(&mut self, goal: Goal, cx: &mut Context<'_>) -> Vec<Action> {
-        let (step, holder) = (self.record.step, self.record.copied.holder);
+        let holder = self.record.copied.holder;
         let obstacle = absence(holder, cx).or_else(|| self.plan.source_problem(goal));
         if let Some(error) =
             absence(self.record.node, cx).or(obstacle.clone().filter(|_| !self.accepts_loss()))
@@ -258,7 +259,7 @@ impl Tracker {
             self.waiting = Some(format!("service {service} is stopping"));
             if cx.is_due(self.phase_since + STOP_TIMEOUT) {
                 let error = format!("service {service} did not stop in time");
-                self.propose(StandbyCommand::Abort { step, error }, cx);
+                self.abort(FailureKind::Other, error, cx);
             }
             return Vec::new();
         }
@@ -335,10 +336,10 @@ impl Tracker {
                     }
                     Phase::Reversing if is_refused => self.handle_refused_reuse(error, cx),
                     Phase::Verifying | Phase::Stopping(_) | Phase::Restoring if is_refused => {
-                        self.propose(StandbyCommand::Abort { step, error }, cx)
+                        self.abort(FailureKind::Other, error, cx)
                     }
                     Phase::Publishing if is_refused && self.record.error.is_empty() => {
-                        self.propose(StandbyCommand::Abort { step, error }, cx)
+                        self.abort(FailureKind::Other, error, cx)
                     }
                     Phase::Verifying | Phase::Stopping(_) => self.stall(error, cx),
                     _ => self.waiting = Some(error),
@@ -395,8 +396,12 @@ impl Tracker {
     fn stall(&mut self, error: String, cx: &mut Context<'_>) {
         self.waiting = Some(error.clone());
         if cx.is_due(*self.stalled_since.get_or_insert(cx.now.mono) + OUTAGE_MAX) {
-            self.propose(StandbyCommand::Abort { step: self.record.step, error }, cx);
+            self.abort(FailureKind::Other, error, cx);
         }
+    }
+
+    fn abort(&mut self, kind: FailureKind, error: String, cx: &mut Context<'_>) {
+        self.propose(StandbyCommand::Abort { step: self.record.step, error, kind }, cx);
     }
 
     fn propose(&mut self, command: StandbyCommand, cx: &mut Context<'_>) {

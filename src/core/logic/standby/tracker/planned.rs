@@ -6,7 +6,7 @@ use crate::logic::standby::Context;
 use crate::logic::standby::io::Action;
 use crate::logic::standby::plan::{DISPLACED, node_name};
 use crate::model::restore_point::Reason;
-use crate::model::standby::{Freshness, Goal, NodeAction, Phase, StandbyCommand};
+use crate::model::standby::{FailureKind, Freshness, Goal, NodeAction, Phase};
 use crate::model::volume::argument;
 
 impl Tracker {
@@ -75,7 +75,7 @@ impl Tracker {
     fn abort_reversal(&mut self, error: String, cx: &mut Context<'_>) {
         let cause = Vec::from_iter(self.history_error.take().into_iter().chain([error])).join("; ");
         let error = format!("the standby starts again without its history: {cause}");
-        self.propose(StandbyCommand::Abort { step: self.record.step, error }, cx);
+        self.abort(FailureKind::Other, error, cx);
     }
 
     pub(in crate::logic::standby) fn request_last_round(
@@ -118,7 +118,7 @@ impl Tracker {
             Phase::Verifying | Phase::Stopping(Goal::Switchover | Goal::Restore(_)) => {
                 let error =
                     format!("{} has shut down", node_name(cx.leader.store(), record.copied.holder));
-                return self.propose(StandbyCommand::Abort { step: record.step, error }, cx);
+                return self.abort(FailureKind::Other, error, cx);
             }
             Phase::Reversing => self.waiting.clone(),
             Phase::Copying
