@@ -42,7 +42,14 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
 /// The standbys as the leader knows them. Without its response, they have no status.
 pub(crate) fn all(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
     let leader = view.leader.filter(|it| Some(*it) != view.node && !view.standbys.is_empty());
-    leader.and_then(|it| engine.peers().standbys(it).ok()).unwrap_or_else(|| local(engine, view))
+    let Some(mut all) = leader.and_then(|it| engine.peers().standbys(it).ok()) else {
+        return local(engine, view);
+    };
+    // An older leader does not set the field.
+    for standby in &mut all {
+        standby.node_removed = view.nodes.iter().all(|it| it.0.id.to_string() != standby.node_id);
+    }
+    all
 }
 
 fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
@@ -242,10 +249,9 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         node.map_or_else(|| format!("{id} (removed)"), |(it, _)| it.display_name())
     };
     let settings = record.settings;
+    let node_removed = view.nodes.iter().all(|(it, _)| it.id != record.node);
     let state = match record.state() {
-        StandbyState::Current if view.nodes.iter().all(|(it, _)| it.id != record.node) => {
-            StandbyState::Behind
-        }
+        StandbyState::Current if node_removed => StandbyState::Behind,
         state => state,
     };
     let nodes = &mut view.nodes.iter().map(|it| it.0.as_ref());
@@ -262,6 +268,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         holder_name: name(record.copied.holder),
         node_id: record.node.to_string(),
         node_name: name(record.node),
+        node_removed,
         state,
         settings: json::StandbySettings {
             interval: Some(settings.interval.as_nanos()),
@@ -292,7 +299,9 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         stop_after: status.stop_after.map(Span::as_nanos),
         kill_after: status.kill_after.map(Span::as_nanos),
         failover_obstacle: obstacle.unwrap_or_default().to_owned(),
+        problem_kind: Some(status.problem_kind).filter(|_| !status.problem.is_empty()),
         problem: status.problem,
+        error_kind: record.error_kind.filter(|_| !record.error.is_empty()),
         error: record.error.clone(),
     }
 }

@@ -75,27 +75,15 @@ pub struct Standby {
     pub error_kind: Option<FailureKind>,
 }
 
-/// The causes of a failed transfer or switchover that decide what happens next.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FailureKind {
-    #[default]
-    Other,
-    OutOfSpace,
-    /// A file that was not modified differs between the two nodes.
-    ContentMismatch,
-    Cancelled,
-}
-
-impl FailureKind {
-    /// The name in the API, and after a node's refusal of a transfer.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Other => "other",
-            Self::OutOfSpace => "out-of-space",
-            Self::ContentMismatch => "content-mismatch",
-            Self::Cancelled => "cancelled",
-        }
+crate::named_enum! {
+    /// The causes of a failed transfer or switchover that decide what happens next.
+    FailureKind {
+        #[default]
+        Other = "other",
+        OutOfSpace = "out-of-space",
+        /// A file that was not modified differs between the two nodes.
+        ContentMismatch = "content-mismatch",
+        Cancelled = "cancelled",
     }
 }
 

@@ -9,6 +9,7 @@ use std::fmt;
 
 use super::engine;
 use super::service::{UpdateState, UpdateStatus};
+use super::standby::FailureKind;
 use super::task::{TaskState, TaskStatus};
 use super::volume_copy::Mismatch;
 use crate::base::time::Wall;
@@ -25,15 +26,20 @@ const AWAITS_DATA: &str = "waiting for its data";
 const UNHEALTHY: &str = "unhealthy";
 const UNFIT: &str = "assigned node no longer meets constraints";
 
-/// Whether a round has failed because an unmodified file differs between the two nodes.
-#[must_use]
-pub fn is_content_mismatch(error: &str) -> bool {
-    error.contains("differs from its copy although it was not modified")
-}
-
-/// Whether a node has refused a transfer because its disk is full.
-pub(crate) fn is_out_of_space(error: &str) -> bool {
-    error.contains("not enough disk space") || error.contains("o space left on device")
+impl FailureKind {
+    /// The kind of a failure. Releases up to 0.8.0 send and store none, but only its `text`.
+    #[must_use]
+    pub fn decode(sent: Option<Self>, text: &str) -> Self {
+        sent.unwrap_or_else(|| match text {
+            CANCELLED => Self::Cancelled,
+            _ if text.contains("differs from its copy although it was not modified") => {
+                Self::ContentMismatch
+            }
+            _ if text.contains("not enough disk space") => Self::OutOfSpace,
+            _ if text.contains("o space left on device") => Self::OutOfSpace,
+            _ => Self::Other,
+        })
+    }
 }
 
 /// Why an older store no longer describes a service. Any update of the service ends the hold.
@@ -256,6 +262,22 @@ mod tests {
         assert_eq!(status("preparing", "volume \"db\" is no longer on pi2").wait(), None);
         assert!(status("unhealthy", "").is_unhealthy());
         assert!(status("", "assigned node no longer meets constraints").is_unfit());
+    }
+
+    #[test]
+    fn only_a_failure_without_a_kind_is_decoded_from_its_text() {
+        use FailureKind::{Cancelled, ContentMismatch, Other, OutOfSpace};
+        for (text, kind) in [
+            ("\"db\" differs from its copy although it was not modified, so one", ContentMismatch),
+            ("not enough disk space: only 1MB is free", OutOfSpace),
+            ("cannot write \"db\": No space left on device (os error 28)", OutOfSpace),
+            ("it was cancelled", Cancelled),
+            ("the pause reached its limit", Other),
+        ] {
+            assert_eq!(FailureKind::decode(None, text), kind, "{text}");
+            assert_eq!(FailureKind::decode(Some(Other), text), Other, "{text}");
+            assert_eq!(FailureKind::decode(Some(kind), "reworded"), kind);
+        }
     }
 
     #[test]

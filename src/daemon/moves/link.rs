@@ -11,7 +11,7 @@ use crate::host::transfer::{
 };
 use crate::logic::volume_moves::io::Failure;
 use crate::model::event::{Event, Kind, Scope};
-use crate::model::standby::{NodeAction, NodeRequest};
+use crate::model::standby::{FailureKind, NodeAction, NodeRequest};
 use crate::model::volume::is_bind;
 
 /// Connects to nodes, this one included.
@@ -47,7 +47,7 @@ impl Links {
             return run(self
                 .rpc
                 .open_volume_transfer(node)
-                .map_err(|it| failure(node, Err(it)))?);
+                .map_err(|it| failure(node, Err(it), &[]))?);
         }
         let (ours, theirs) = UnixStream::pair().map_err(lost)?;
         std::thread::scope(|scope| {
@@ -60,19 +60,27 @@ impl Links {
 
     /// Sends a request that has a single response.
     pub(super) fn call(&self, node: NodeId, request: Message) -> Result<(), Failure> {
-        self.open(node, request, &|mut socket| match FrameReader::new(&mut socket).read() {
-            Ok(Message::Done) => Ok(()),
-            other => Err(failure(node, other)),
+        self.open(node, request, &|mut socket| {
+            let mut reader = FrameReader::new(&mut socket);
+            match reader.read() {
+                Ok(Message::Done) => Ok(()),
+                other => Err(failure(node, other, reader.data())),
+            }
         })
     }
 }
 
-/// The failure that a node's last message, or the lack of one, stands for.
-pub(super) fn failure(node: NodeId, response: Result<Message, PassError>) -> Failure {
+/// The failure that a node's last message, or the lack of one, stands for. `data` has followed that
+/// message.
+pub(super) fn failure(node: NodeId, response: Result<Message, PassError>, data: &[u8]) -> Failure {
+    let sent = str::from_utf8(data).ok().and_then(FailureKind::from_name);
+    let refused = |kind, text| Failure::Refused(node, kind, text);
     match response {
         Ok(Message::Busy(text)) | Err(PassError::Busy(text)) => Failure::Unavailable(node, text),
-        Ok(Message::Failed(text)) | Err(PassError::Failed(text)) => Failure::Refused(node, text),
-        Ok(_) => Failure::Refused(node, "it sent an unexpected response".to_owned()),
+        Ok(Message::Failed(text)) => refused(FailureKind::decode(sent, &text), text),
+        Ok(_) => refused(FailureKind::Other, "it sent an unexpected response".to_owned()),
+        Err(PassError::Failed(text)) => refused(FailureKind::Other, text),
+        Err(PassError::FailedWith(kind, text)) => refused(kind, text),
         Err(PassError::Connection(_)) => Failure::Disconnected(node),
     }
 }

@@ -21,6 +21,7 @@ use crate::host::transfer::{self, Message, Request};
 use crate::logic::node::io::Input as NodeInput;
 use crate::logic::standby::io as standby_io;
 use crate::logic::volume_moves::io::{Action, Failure, Input, Operation};
+use crate::model::standby::FailureKind;
 
 /// Performs an operation for as long as it is wanted, and returns its result.
 type Work = Box<dyn FnOnce(&Links, &dyn Fn() -> bool) -> NodeInput + Send>;
@@ -109,9 +110,10 @@ fn perform(
         Message::Request(Request { id, volume: volume.to_owned(), operation })
     };
     match action {
-        Action::Prefetch { image } => {
-            links.rpc.prefetch_image(to, &image, is_wanted).map_err(|it| Failure::Refused(to, it))
-        }
+        Action::Prefetch { image } => links
+            .rpc
+            .prefetch_image(to, &image, is_wanted)
+            .map_err(|it| Failure::Refused(to, FailureKind::Other, it)),
         Action::Probe => {
             let survey = links.rpc.list_images(vec![from, to]);
             let absent = [from, to].into_iter().find(|node| !survey.contains_key(node));

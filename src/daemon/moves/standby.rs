@@ -7,7 +7,7 @@ use super::relay;
 use crate::host::transfer::Message;
 use crate::logic::standby::io::{Action, Operation};
 use crate::logic::volume_moves::io::Failure;
-use crate::model::standby::{NodeAction, Summary};
+use crate::model::standby::{FailureKind, NodeAction, Summary};
 
 pub(super) fn perform(
     links: &Links,
@@ -36,7 +36,7 @@ pub(super) fn perform(
         Action::Prefetch(ref image) => links
             .rpc
             .prefetch_image(standby, image, is_wanted)
-            .map_err(|it| Failure::Refused(standby, it)),
+            .map_err(|it| Failure::Refused(standby, FailureKind::Other, it)),
     }?;
     Ok(summary.get())
 }

@@ -42,6 +42,8 @@ pub(crate) use self::protocol::{
 pub(crate) use self::receive::receive;
 pub(crate) use self::send::send;
 pub(crate) use self::space::{Space, Usage};
+use crate::host::disk::is_full;
+use crate::model::standby::FailureKind;
 
 /// Why a pass failed.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +57,9 @@ pub(crate) enum PassError {
     /// Repeating the request would fail again.
     #[error("{0}")]
     Failed(String),
+    /// The same, for a cause that the leader may act on.
+    #[error("{1}")]
+    FailedWith(FailureKind, String),
 }
 
 impl PassError {
@@ -69,6 +74,11 @@ impl PassError {
             io::ErrorKind::CrossesDevices => "it is a mount point; unmount it first".to_owned(),
             _ => error.to_string(),
         };
-        Self::Failed(format!("cannot {operation} {path:?}: {reason}"))
+        Self::of_disk(is_full(error), format!("cannot {operation} {path:?}: {reason}"))
+    }
+
+    /// A failure of this node's disk.
+    pub(crate) const fn of_disk(is_full: bool, text: String) -> Self {
+        if is_full { Self::FailedWith(FailureKind::OutOfSpace, text) } else { Self::Failed(text) }
     }
 }

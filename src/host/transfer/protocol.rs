@@ -13,6 +13,8 @@
 //! The entries of a directory follow it in ascending order, up to its `Leave`. `Hole` and `Chunk`
 //! messages follow a regular file until they cover its size. The source responds to each `Differs`,
 //! in order, with `Block` messages and `ChunkEnd`. Either node may end with `Busy` or `Failed`.
+//! The name of a [`FailureKind`](crate::model::standby::FailureKind) follows `Failed`. Older releases
+//! neither send nor read it.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 

@@ -93,7 +93,7 @@ impl<'a> Space<'a> {
         available.checked_sub(bytes).ok_or_else(|| {
             let [total, available, reserve] = [self.total, available, self.reserve].map(human_size);
 let need = if self.total > 0 { &format!("the volume needs {total} in total, and") } else { "only" };
-            PassError::Failed(format!(
+            PassError::of_disk(true, format!(
                 "not enough disk space: {need} {available} is free beyond the reserve of {reserve}; \
                  free some space, or choose another node"
             ))

@@ -10,6 +10,7 @@ use skep::base::id::NodeId;
 use skep::logic::manager::io::Command;
 use skep::logic::node;
 use skep::logic::volume_moves::io::{Action, Failure, Input, Operation};
+use skep::model::standby::FailureKind;
 use skep::model::volume::is_bind;
 use skep::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
@@ -93,7 +94,11 @@ impl World {
             if is_copy && (!is_alive || connected.is_err() || (is_late && self.rng.one_in(2))) {
                 Err(Failure::Interrupted)
             } else if self.faults_enabled && self.rng.one_in(14) {
-                Err(Failure::Refused(operation.to, "no space left on device".to_owned()))
+                Err(Failure::Refused(
+                    operation.to,
+                    FailureKind::OutOfSpace,
+                    "no space left on device".to_owned(),
+                ))
             } else {
                 self.transfer(operation)
             };

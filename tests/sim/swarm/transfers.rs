@@ -35,7 +35,7 @@ impl World {
             Action::Abort { volume, .. } => self.abort_transfer(host, volume, id),
         };
         self.on_volumes_changed(host);
-        result.map_err(|reason| Failure::Refused(node, reason.to_owned()))
+        result.map_err(|reason| Failure::Refused(node, <_>::default(), reason.to_owned()))
     }
 
     /// The host that serves the node's transfers.

@@ -9,11 +9,63 @@ use crate::model::engine::node::Node;
 use crate::model::engine::standby::Standby;
 use crate::model::engine::state::StandbyState;
 use crate::model::node::NodeState;
-use crate::model::status::{CANCELLED, is_content_mismatch};
+use crate::model::standby::FailureKind;
 use crate::model::volume::argument;
 
-/// The query of a promotion that fails unless its last round succeeds.
-pub(super) const LOSSLESS: &str = "acceptLoss=false";
+/// Whether a promotion may lose the writes since the last round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// The promotion fails unless its last round succeeds.
+    Refused,
+    Accepted {
+        allow_damaged: bool,
+    },
+}
+
+impl Loss {
+    /// The path that begins such a promotion.
+    pub(super) fn path(self, standby: &Standby) -> String {
+        let query = match self {
+            Self::Refused => "acceptLoss=false".to_owned(),
+            Self::Accepted { allow_damaged } => {
+                format!("acceptLoss=true&allowDamaged={allow_damaged}")
+            }
+        };
+        format!("{PATH}/{}/promote?{query}", standby.id)
+    }
+}
+
+/// Why a standby was not promoted.
+#[derive(Debug)]
+pub(super) struct Failure {
+    kind: FailureKind,
+    cause: String,
+}
+
+impl Failure {
+    pub(super) const fn other(cause: String) -> Self {
+        Self { kind: FailureKind::Other, cause }
+    }
+
+    /// The cause, with its remedy.
+    pub(super) fn explain(&self, standby: &Standby) -> String {
+        let cause = escape::single_line(&self.cause);
+        if self.kind != FailureKind::ContentMismatch {
+            return cause.to_string();
+        }
+        let (name, node) = (argument(&standby.name), &standby.node_name);
+        format!("{cause} ('skep volume promote --allow-damaged {name} {node}')")
+    }
+}
+
+/// Whether the options cover a loss of writes after a failure of this kind.
+const fn may_lose_writes(kind: FailureKind, allow_damaged: bool) -> bool {
+    match kind {
+        FailureKind::Other | FailureKind::OutOfSpace => true,
+        FailureKind::ContentMismatch => allow_damaged,
+        FailureKind::Cancelled => false,
+    }
+}
 
 pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError> {
     let name = normalize(&args.volume);
@@ -21,14 +73,16 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
         return copy.promote(args, ctx);
     }
     let standby = find(&ctx.client, &name, args.node.as_deref())?;
-    let standby = after_reversal(standby, ctx)?.map_err(plain)?;
+    let standby = after_reversal(standby, ctx)?;
+    stalled_reversal(&standby).map_or(Ok(()), |it| Err(plain(it)))?;
     let (from, to) = (&standby.holder_name, &standby.node_name);
     if standby.state == StandbyState::Incomplete {
         return Err(plain(format!(
             "the first copy on {to} is not complete: see 'skep volume standby ls'"
         )));
     }
-    let is_damaged = |cause: &str| is_content_mismatch(cause) && !args.allow_damaged;
+    let allow_damaged = args.allow_damaged;
+    let is_damaged = !may_lose_writes(standby.problem_kind(), allow_damaged);
     let warning = |cause: &str| {
         format!(
             "WARNING! Newer writes will be lost unless a last round succeeds: {}.\nIf {from} is only \
@@ -38,8 +92,9 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
         )
     };
     // The user may have repaired the file since the last round.
-    let is_lossless = standby.can_copy || is_damaged(&standby.problem);
-    let effect = if is_lossless {
+    let accepted = Loss::Accepted { allow_damaged };
+    let mut loss = if standby.can_copy || is_damaged { Loss::Refused } else { accepted };
+    let effect = if loss == Loss::Refused {
         switchover::describe(&standby, &ctx.client)?
     } else {
         warning(&standby.problem)
@@ -58,68 +113,48 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
              shown: run the command again"
         )));
     }
-    let may_retry = args.force && is_lossless;
-    let lossy = format!("acceptLoss=true&allowDamaged={}", args.allow_damaged);
-    let mut failure =
-        attempt(&standby, Some(if is_lossless { LOSSLESS } else { &lossy }), may_retry, ctx)?;
-    let is_lossless = is_lossless && failure.is_none();
-    if let Some(cause) = &mut failure {
-        if is_damaged(&standby.problem) && !is_damaged(cause) {
-            cause.clone_from(&standby.problem);
+    let may_retry = args.force && loss == Loss::Refused;
+    let mut failure = attempt(&standby, Some(loss), may_retry, ctx)?;
+    if let Some(first) = &mut failure {
+        if is_damaged && first.kind != FailureKind::ContentMismatch {
+            *first = Failure { kind: standby.problem_kind(), cause: standby.problem.clone() };
         }
-        if may_retry && !is_damaged(cause) && cause != CANCELLED {
-            ctx.print_error(&warning(cause))?;
-            failure = attempt(&standby, Some(&lossy), false, ctx)?;
+        if may_retry && may_lose_writes(first.kind, allow_damaged) {
+            ctx.print_error(&warning(&first.cause))?;
+            loss = accepted;
+            failure = attempt(&standby, Some(loss), false, ctx)?;
         }
     }
-    if let Some(cause) = failure {
-        return Err(plain(format!(
-            "the standby was not promoted: {}",
-            explain_failure(&standby, &cause)
-        )));
+    if let Some(failure) = failure {
+        return Err(plain(format!("the standby was not promoted: {}", failure.explain(&standby))));
     }
-    switchover::finish(&standby, is_lossless, ctx)?;
+    switchover::finish(&standby, loss == Loss::Refused, ctx)?;
     ctx.print_line(&name)
 }
 
-/// Waits while the old holder of a switchover turns its files into the copy. Returns the standby,
-/// or why that has stalled.
-fn after_reversal(
-    standby: Standby,
-    ctx: &mut Context,
-) -> Result<Result<Standby, String>, CliError> {
-    let last = watch(&standby, &|it| it.state != StandbyState::Reversing || !it.can_copy, ctx)?;
-    Ok(match last.unwrap_or(standby) {
-        it if it.state == StandbyState::Reversing => {
-            Err(format!("a switchover has not finished: {}", escape::single_line(&it.problem)))
-        }
-        it => Ok(it),
-    })
+/// Waits while the old holder of a switchover turns its files into the copy, unless that stalls.
+fn after_reversal(standby: Standby, ctx: &mut Context) -> Result<Standby, CliError> {
+    Ok(watch(&standby, &|it| it.state != StandbyState::Reversing || !it.can_copy, ctx)?
+        .unwrap_or(standby))
 }
 
-pub(super) fn explain_failure(standby: &Standby, cause: &str) -> String {
-    let remedy = is_content_mismatch(cause).then(|| {
-        format!(
-            " ('skep volume promote --allow-damaged {} {}')",
-            argument(&standby.name),
-            standby.node_name
-        )
-    });
-    format!("{}{}", escape::single_line(cause), remedy.unwrap_or_default())
+fn stalled_reversal(standby: &Standby) -> Option<String> {
+    let problem = escape::single_line(&standby.problem);
+    (standby.state == StandbyState::Reversing)
+        .then(|| format!("a switchover has not finished: {problem}"))
 }
 
 /// Returns why the standby was not promoted. With `needs_holder`, stops waiting if that node fails.
-/// Without a query, the promotion has already begun.
+/// Without `loss`, the promotion has already begun.
 pub(super) fn attempt(
     standby: &Standby,
-    query: Option<&str>,
+    loss: Option<Loss>,
     needs_holder: bool,
     ctx: &mut Context,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<Failure>, CliError> {
     let client = ctx.client.clone();
     // After a refusal, an earlier request may still be promoting the standby.
-    let refusal = query
-        .and_then(|it| client.post_empty(&format!("{PATH}/{}/promote?{it}", standby.id)).err());
+    let refusal = loss.and_then(|it| client.post_empty(&it.path(standby)).err());
     let has_lost_holder = || {
         let holder = client.get::<Node>(&format!("/nodes/{}", standby.holder_id));
         holder.is_ok_and(|it| it.status.state != NodeState::Ready)
@@ -135,14 +170,18 @@ pub(super) fn attempt(
         return Ok(None);
     }
     Ok(Some(match (refusal, last) {
-        (_, Some(it)) if it.state == StandbyState::Promoting && !it.error.is_empty() => it.error,
-        (Some(refusal), _) => refusal.to_string(),
-        (None, None) => "it was removed".to_owned(),
-        (None, Some(it)) if !it.error.is_empty() => it.error,
-        (None, Some(it)) if it.state == StandbyState::Promoting => {
-            format!("{} is not connected", it.holder_name)
+        (refusal, Some(it))
+            if !it.error.is_empty()
+                && (refusal.is_none() || it.state == StandbyState::Promoting) =>
+        {
+            Failure { kind: it.error_kind(), cause: it.error }
         }
-        (None, Some(it)) => format!("it is {}", it.state),
+        (Some(refusal), _) => Failure::other(refusal.to_string()),
+        (None, None) => Failure::other("it was removed".to_owned()),
+        (None, Some(it)) if it.state == StandbyState::Promoting => {
+            Failure::other(format!("{} is not connected", it.holder_name))
+        }
+        (None, Some(it)) => Failure::other(format!("it is {}", it.state)),
     }))
 }
 
@@ -157,10 +196,10 @@ pub(in crate::cli::commands) fn promote_after_loss(
     for delay in [0, 3] {
         std::thread::sleep(std::time::Duration::from_secs(delay));
         let Some(standby) = fetch(&ctx.client)?.into_iter().find(|it| it.id == id) else { break };
-        let query = format!("acceptLoss=true&allowDamaged={allow_damaged}");
-        failure = match after_reversal(standby, ctx)? {
-            Ok(standby) => attempt(&standby, Some(&query), false, ctx)?,
-            Err(cause) => Some(cause),
+        let (standby, loss) = (after_reversal(standby, ctx)?, Loss::Accepted { allow_damaged });
+        failure = match stalled_reversal(&standby) {
+            None => attempt(&standby, Some(loss), false, ctx)?.map(|it| it.cause),
+            stalled => stalled,
         };
         if failure.is_none() {
             break;

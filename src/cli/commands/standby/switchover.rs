@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::promote::{LOSSLESS, attempt, explain_failure};
+use super::promote::{Failure, Loss, attempt};
 use super::{PATH, explain_exclusions, fetch, names, node_id, services, watch};
 use crate::base::escape;
 use crate::cli::client::Client;
@@ -52,9 +52,9 @@ pub(in crate::cli::commands) fn begin(
 ) -> Result<Option<String>, CliError> {
     let (data, from, to) = (names(standby), &standby.holder_name, &standby.node_name);
     if standby.state != StandbyState::Promoting {
-        match ctx.client.post_empty(&format!("{PATH}/{}/promote?{LOSSLESS}", standby.id)) {
+        match ctx.client.post_empty(&Loss::Refused.path(standby)) {
             Err(CliError::Daemon { status: 409, message, .. }) => {
-                return Ok(Some(refusal(standby, &message)));
+                return Ok(Some(refusal(standby, &Failure::other(message))));
             }
             result => drop(result?),
         }
@@ -67,17 +67,17 @@ pub(in crate::cli::commands) fn begin(
 /// Waits for a switchover that has begun, and for its services.
 pub(in crate::cli::commands) fn wait(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
     match attempt(standby, None, false, ctx)? {
-        Some(cause) => Err(plain(refusal(standby, &cause))),
+        Some(failure) => Err(plain(refusal(standby, &failure))),
         None => finish(standby, true, ctx),
     }
 }
 
-fn refusal(standby: &Standby, cause: &str) -> String {
+fn refusal(standby: &Standby, failure: &Failure) -> String {
     format!(
         "cannot switch {} to the standby on {}: {}",
         names(standby),
         standby.node_name,
-        explain_failure(standby, cause)
+        failure.explain(standby)
     )
 }
 

@@ -49,11 +49,8 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
             ctx.client.post(PATH, &request).map_err(after_deploy)?;
             continue;
         }
-        existing.retain(|it| {
-            it.covers(name)
-                && it.state != StandbyState::Removing
-                && !it.node_name.ends_with("(removed)")
-        });
+        existing
+            .retain(|it| it.covers(name) && it.state != StandbyState::Removing && !it.node_removed);
         if let Some((first, settings)) = applied
             .iter()
             .find(|(first, _): &&(&String, _)| existing.iter().any(|it| it.covers(first)))
@@ -109,7 +106,7 @@ fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
     if names.is_empty() || feature_level(&ctx.client)? < EXCLUSION_LEVEL {
         return Ok(());
     }
-    for json::Standby { data, node_id: node, settings, state, excluded, node_name, .. } in
+    for json::Standby { data, node_id: node, settings, state, excluded, node_removed, .. } in
         fetch(&ctx.client)?
     {
         let is_ours = |name: &&String| {
@@ -117,7 +114,7 @@ fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
         };
         let mut kept = data.iter().filter(|name| !names.contains(name));
         let is_due = state != StandbyState::Removing
-            && !node_name.ends_with("(removed)")
+            && !node_removed
             && names.iter().any(|it| !excluded.contains(it));
         if let Some(name) = kept.find(is_ours).filter(|_| is_due).cloned() {
             let request = json::StandbyRequest { name, node, settings, ..<_>::default() };

@@ -41,7 +41,7 @@ pub(super) fn is_serving(tx: &Transaction<'_>, task: &Task) -> bool {
 pub(super) fn is_leaving(tx: &Transaction<'_>, task: &Task) -> bool {
     let node = task.node.and_then(|id| tx.store.node(id));
     node.is_some_and(|it| it.spec.availability == Availability::Drain)
-        && task.is_from_compose()
+        && task.kind().is_compose()
         && tx.service().spec.mode == (Mode::Replicated { replicas: 1 })
         && restart::may_reschedule(tx.service())
         && is_serving(tx, task)

@@ -4,7 +4,7 @@ use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::CommandError;
 use crate::logic::volume_moves::io::Failure;
-use crate::model::standby::{NodeAction, NodeRequest, Round, StandbyCommand, Summary};
+use crate::model::standby::{FailureKind, NodeAction, NodeRequest, Round, StandbyCommand, Summary};
 
 /// Each `id` is that of a standby.
 #[derive(Debug)]
@@ -82,4 +82,5 @@ pub struct Status {
     pub kill_after: Option<Span>,
     /// What keeps the copy from being current or usable.
     pub problem: String,
+    pub problem_kind: FailureKind,
 }

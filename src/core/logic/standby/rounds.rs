@@ -14,9 +14,8 @@ use crate::base::time::{Span, Time};
 use crate::model::restore_point::Reason;
 use crate::model::service::Labels;
 use crate::model::standby::{
-    COMPACT_LOG_LEVEL, Copied, Freshness, NodeAction, Round, Standby, Summary,
+    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Round, Standby, Summary,
 };
-use crate::model::status::is_content_mismatch;
 use crate::model::update_labels::POINT_REQUEST;
 
 /// The delay after a failed round. It doubles up to the interval.
@@ -49,6 +48,8 @@ pub(super) struct Rounds {
     is_distrusted: bool,
     failures: u32,
     error: Option<String>,
+    /// The last round has found a file that differs from its copy.
+    pub(super) has_mismatch: bool,
     /// The start and the plan of the running round.
     running: Option<(Time, Copied)>,
     update_since: Option<Time>,
@@ -112,8 +113,15 @@ impl Rounds {
         Action::Round(Round { holder, started, reason, max_pause, history_bytes, is_compact })
     }
 
-    pub(super) fn end(&mut self, now: Time, record: &Standby, result: Result<Summary, String>) {
+    pub(super) fn end(
+        &mut self,
+        now: Time,
+        record: &Standby,
+        result: Result<Summary, String>,
+        kind: FailureKind,
+    ) {
         let Some((start, copied)) = self.running.take() else { return };
+        self.has_mismatch = kind == FailureKind::ContentMismatch;
         self.at_shutdown.end(result.clone().err());
         let interval = record.settings.interval;
         // Slow rounds leave the disks some time for the services.
@@ -158,9 +166,7 @@ impl Rounds {
 
     /// Why rounds keep failing.
     pub(super) fn error(&self) -> Option<String> {
-        self.error
-            .clone()
-            .filter(|it| self.failures > FAILURES_TOLERATED || is_content_mismatch(it))
+        self.error.clone().filter(|_| self.failures > FAILURES_TOLERATED || self.has_mismatch)
     }
 
     pub(super) fn image_error(&self) -> Option<String> {

@@ -2,6 +2,7 @@
 
 use crate::base::id::NodeId;
 use crate::logic::manager::io::{Command, CommandError, Reply};
+use crate::model::standby::FailureKind;
 use crate::model::volume_move::Phase;
 
 /// An event for the coordinator. Each `id` is that of a move.
@@ -76,7 +77,7 @@ pub enum Failure {
     /// The node is unreachable or busy.
     Unavailable(NodeId, String),
     /// The node would refuse the operation again.
-    Refused(NodeId, String),
+    Refused(NodeId, FailureKind, String),
     /// The operation was cancelled, or could not start.
     Interrupted,
 }

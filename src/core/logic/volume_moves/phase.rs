@@ -148,7 +148,7 @@ impl PhaseState {
         match (job.actions.remove(0), result) {
             (Action::Copy { .. }, Ok(())) => job.copied_bytes = self.progress.total,
             (_, Ok(())) => {}
-            (Action::Prefetch { image }, Err(Failure::Refused(_, error))) => {
+            (Action::Prefetch { image }, Err(Failure::Refused(_, _, error))) => {
                 let reason = format!("{} cannot fetch image {image}: {error}", self.record.to_name);
                 job.last_error = Some(JobError { reason, is_retryable: false });
                 job.actions = vec![Action::Probe];
@@ -230,7 +230,7 @@ impl Failure {
             Self::Unavailable(node, reason) => {
                 format!("node {} is not available: {}", name(node), printable(reason))
             }
-            Self::Refused(node, reason) => format!("node {}: {}", name(node), printable(reason)),
+            Self::Refused(node, _, reason) => format!("node {}: {}", name(node), printable(reason)),
             Self::Interrupted => "the transfer was interrupted".to_owned(),
         }
     }

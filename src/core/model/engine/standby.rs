@@ -3,7 +3,7 @@
 use super::engine;
 use super::state::StandbyState;
 use crate::base::time::Span;
-use crate::model::standby::Settings;
+use crate::model::standby::{FailureKind, Settings};
 
 engine! {
     /// One node's copy of a group of volumes and bind sources.
@@ -21,6 +21,8 @@ engine! {
             settings: StandbySettings,
         }
         omit {
+            /// The standby's node was removed from the swarm.
+            node_removed: bool,
             /// The group's data that is not copied.
             excluded: Vec<String>,
             /// The copy has every write that is older than this. Absent if that is unknown.
@@ -37,6 +39,8 @@ engine! {
             failover_obstacle: String,
             /// What keeps the copy from being current or usable.
             problem: String,
+            /// An older leader sends neither kind, so use the methods of the same names.
+            problem_kind: Option<FailureKind>,
             /// How the last round found the changes within files: `hint` or `scan`.
             method: String,
             /// Why large files are scanned.
@@ -47,6 +51,7 @@ engine! {
             notices: Vec<String>,
             /// Why the last promotion or restore failed.
             error: String,
+            error_kind: Option<FailureKind>,
             /// The values of the label `skep.update.point-request` that the leader has handled.
             point_requests: String,
         }
@@ -122,6 +127,16 @@ impl Standby {
         };
         let separator = if state.is_empty() || self.problem.is_empty() { "" } else { ": " };
         Some(format!("{state}{separator}{}", self.problem)).filter(|it| !it.is_empty())
+    }
+
+    #[must_use]
+    pub fn problem_kind(&self) -> FailureKind {
+        FailureKind::decode(self.problem_kind, &self.problem)
+    }
+
+    #[must_use]
+    pub fn error_kind(&self) -> FailureKind {
+        FailureKind::decode(self.error_kind, &self.error)
     }
 
     /// Whether it keeps this volume or bind source.

@@ -112,7 +112,7 @@ impl Replica {
             STATE_VERSION,
             &self.state,
         )
-        .map_err(|error| PassError::Failed(error_chain::format(&error)))
+        .map_err(|error| PassError::of_disk(error.is_full(), error_chain::format(&error)))
     }
 
     /// The directory that holds `_data`.

@@ -63,7 +63,7 @@ const SMALL_PASS_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub(crate) enum RoundError {
     /// The sink has every change that the index records, so the next round can continue.
-    Suspended(String),
+    Suspended(PassError),
     /// The index no longer describes the copy.
     Broken(PassError),
 }
@@ -77,8 +77,7 @@ impl From<PassError> for RoundError {
 impl From<RoundError> for PassError {
     fn from(error: RoundError) -> Self {
         match error {
-            RoundError::Suspended(reason) => Self::Failed(reason),
-            RoundError::Broken(error) => error,
+            RoundError::Suspended(error) | RoundError::Broken(error) => error,
         }
     }
 }
@@ -151,7 +150,7 @@ impl Source<'_> {
             spool.drain(sink)?;
         }
         pass?.inspect(|it| it.add_to(&mut summary));
-        paused.map(|()| summary).map_err(RoundError::Suspended)
+        paused.map(|()| summary).map_err(|it| RoundError::Suspended(PassError::Failed(it)))
     }
 
     /// Refuses a pause that cannot finish, and names a remedy.
@@ -179,11 +178,11 @@ impl Source<'_> {
             _ => "no limit allows that, so move the data to a faster disk".to_owned(),
         };
         let fallback = fallback.map(|it| format!("; whole files are read because {it}"));
-        Err(RoundError::Suspended(format!(
+        Err(RoundError::Suspended(PassError::Failed(format!(
             "a pause would take about {}, {cause}: {remedy}{}",
             format_span(Span::from_millis(u64::try_from(estimate.as_millis()).unwrap_or(0))),
             fallback.unwrap_or_default()
-        )))
+        ))))
     }
 }
 

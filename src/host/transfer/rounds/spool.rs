@@ -49,5 +49,6 @@ impl Sink for Spool<'_> {
 }
 
 fn failed(error: io::Error) -> PassError {
-    PassError::Failed(format!("cannot buffer the latest changes in the data root: {error}"))
+    let text = format!("cannot buffer the latest changes in the data root: {error}");
+    PassError::of_disk(crate::host::disk::is_full(&error), text)
 }

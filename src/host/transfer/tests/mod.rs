@@ -20,6 +20,7 @@ use super::{Channel, PassError, Space, Usage, receive, send};
 use crate::archive::descriptor_path;
 use crate::base::rng::Rng;
 use crate::host::os::tree::remove_tree;
+use crate::model::standby::FailureKind;
 
 const CANARY: &[u8] = b"this file is outside both trees";
 
@@ -318,6 +319,8 @@ fn a_copy_stays_out_of_the_reserve() {
     };
     let result =
         trees.receive(false, u64::MAX, &mut Channel::new(&mut &stream[..], &mut io::sink()));
-    assert!(result.unwrap_err().to_string().starts_with("not enough disk space"));
+    let error = result.unwrap_err();
+    assert!(error.to_string().starts_with("not enough disk space"));
+    assert!(matches!(error, PassError::FailedWith(FailureKind::OutOfSpace, _)), "{error:?}");
     assert!(fs::read(trees.target.join("staged")).unwrap() == vec![1; 1 << 20]);
 }

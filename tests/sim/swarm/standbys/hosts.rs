@@ -53,7 +53,7 @@ pub(crate) struct Restore {
 }
 
 pub(super) fn refusal(node: NodeId, reason: &str) -> Failure {
-    Failure::Refused(node, reason.to_owned())
+    Failure::Refused(node, <_>::default(), reason.to_owned())
 }
 
 pub(super) fn require(condition: bool, node: NodeId, reason: &str) -> Result<(), Failure> {

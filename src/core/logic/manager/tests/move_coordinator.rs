@@ -64,7 +64,11 @@ impl Leader {
             let input = match event {
                 Done => finished(Ok(())),
                 Lost => finished(Err(Failure::Disconnected(NodeId::new(2)))),
-                Refused => finished(Err(Failure::Refused(NodeId::new(2), "no\n".to_owned()))),
+                Refused => finished(Err(Failure::Refused(
+                    NodeId::new(2),
+                    <_>::default(),
+                    "no\n".to_owned(),
+                ))),
                 Copied(done) => Input::Progress { id: self.running[0], done: *done, total: 100 },
                 Wait(seconds) => {
                     self.now = self.now + Span::from_secs(*seconds);

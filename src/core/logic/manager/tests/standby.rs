@@ -81,7 +81,11 @@ impl Swarm {
                     }
                     Output::Start(it) if Some(&it.action) == refused => Input::Finished {
                         id: it.id,
-                        result: Err(Failure::Refused(it.holder, "refused".to_owned())),
+                        result: Err(Failure::Refused(
+                            it.holder,
+                            <_>::default(),
+                            "refused".to_owned(),
+                        )),
                     },
                     Output::Start(it) => Input::Finished { id: it.id, result: Ok(<_>::default()) },
                     Output::Cancel(_) => unreachable!("every operation ends at once"),

@@ -9,7 +9,9 @@ use crate::logic::standby::Coordinator;
 use crate::logic::standby::io::{Action, Input, Output};
 use crate::logic::volume_moves::io::Failure;
 use crate::model::node::NodeState;
-use crate::model::standby::{Freshness, Goal, NodeAction, Phase, StandbyCommand};
+use crate::model::standby::{
+    ERROR_KIND_LEVEL, FailureKind, Freshness, Goal, NodeAction, Phase, StandbyCommand,
+};
 use crate::model::volume_copy::Stamp;
 
 /// `db` runs on pi1 with `/srv` and `data`, which have a standby on pi2. The test ends each operation.
@@ -43,11 +45,13 @@ impl Leader {
     }
 
     fn finish(&mut self, refusal: Option<&str>) -> Action {
+        self.end(refusal.map(|it| Failure::Refused(NodeId::new(1), FailureKind::Other, it.into())))
+    }
+
+    fn end(&mut self, failure: Option<Failure>) -> Action {
         self.step(Input::Tick);
         let (id, action) = self.running.take().unwrap();
-        let result = refusal
-            .map_or(Ok(<_>::default()), |it| Err(Failure::Refused(NodeId::new(1), it.into())));
-        self.step(Input::Finished { id, result });
+        self.step(Input::Finished { id, result: failure.map_or(Ok(<_>::default()), Err) });
         action
     }
 
@@ -101,15 +105,35 @@ impl Leader {
 }
 
 #[test]
-fn only_a_difference_ends_a_switchover_before_its_last_round() {
-    for (error, phase) in [
-        ("a file differs from its copy although it was not modified", Phase::Copying),
-        ("the pause reached its limit", Phase::Stopping(Goal::Switchover)),
+fn only_a_difference_or_a_full_standby_ends_a_switchover_before_its_last_round() {
+    use FailureKind::{ContentMismatch, Other, OutOfSpace};
+    // A file name can contain any text.
+    let text = "\"no space left on device\" differs from its copy although it was not modified";
+    for (node, kind, text, aborts) in [
+        (1, ContentMismatch, "any text", true),
+        (2, OutOfSpace, "any text", true),
+        (1, OutOfSpace, "any text", false),
+        (2, Other, text, false),
     ] {
         let mut leader = Leader::verifying();
-        leader.round(Some(error));
-        assert_eq!(leader.swarm.standby().phase, phase);
+        leader.swarm.0.manager.config.feature_level = ERROR_KIND_LEVEL;
+        leader.swarm.execute(Command::FinalizeUpgrade(ERROR_KIND_LEVEL)).unwrap();
+        leader.end(Some(Failure::Refused(NodeId::new(node), kind, text.to_owned())));
+        let record = leader.swarm.standby();
+        let phase = if aborts { Phase::Copying } else { Phase::Stopping(Goal::Switchover) };
+        assert_eq!((record.phase, record.error_kind), (phase, aborts.then_some(kind)), "{kind:?}");
+        let status = leader.coordinator.status(leader.swarm.0.wall().mono).remove(0);
+        assert_eq!(status.problem_kind == ContentMismatch, kind == ContentMismatch);
     }
+}
+
+#[test]
+fn a_cluster_below_level_12_stores_no_kind() {
+    let mut swarm = Swarm::with_standby(None);
+    swarm.begin(Goal::Switchover).unwrap();
+    let (step, error, kind) = (swarm.standby().step, "e".to_owned(), FailureKind::Cancelled);
+    swarm.execute(Command::Standby(StandbyCommand::Abort { step, error, kind })).unwrap();
+    assert_eq!((swarm.standby().error.as_str(), swarm.standby().error_kind), ("e", None));
 }
 
 #[test]
@@ -122,7 +146,10 @@ fn the_old_bind_keeps_its_name_until_its_node_has_responded() {
             Action::OnStandby(NodeAction::ReuseFiles { written: 1 })
         );
         let record = leader.swarm.standby();
-        assert_eq!((record.state().as_str(), record.error.contains("no space")), (state, refusal.is_some()));
+        assert_eq!(
+            (record.state().as_str(), record.error.contains("no space")),
+            (state, refusal.is_some())
+        );
         assert!(leader.renames_bind());
     }
 }

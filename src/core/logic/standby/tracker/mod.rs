@@ -18,7 +18,6 @@ use crate::model::standby::{
     Copied, FailureKind, Freshness, Goal, NodeAction, Phase, PromotionKind, Standby,
     StandbyCommand, Summary,
 };
-use crate::model::status::{is_content_mismatch, is_out_of_space};
 use crate::model::volume_move::EPOCH_SHIFT;
 
 /// The delay before a failed job or a refused command is repeated.
@@ -290,9 +289,13 @@ impl Tracker {
         if !std::mem::take(&mut self.is_running) {
             return;
         }
-        let (now, step, is_refused) =
-            (cx.now.mono, self.record.step, matches!(result, Err(Failure::Refused(..))));
-        let is_standby_full = matches!(result, Err(Failure::Refused(node, it)) if *node == self.record.node && is_out_of_space(it));
+        let (now, step) = (cx.now.mono, self.record.step);
+        let (refuser, kind) = match result {
+            Err(Failure::Refused(node, kind, _)) => (Some(*node), *kind),
+            _ => (None, FailureKind::Other),
+        };
+        let is_refused = refuser.is_some();
+        let is_standby_full = refuser == Some(self.record.node) && kind == FailureKind::OutOfSpace;
         let mut result = result.clone().map_err(|failure| failure.describe(cx.leader));
         match self.job.remove(0).action {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
@@ -305,12 +308,12 @@ impl Tracker {
             }
             Action::Prefetch(image) => self.rounds.end_fetch(now, image, result.clone().err()),
             Action::Round(_) => {
-                self.rounds.end(now, &self.record, result.clone());
+                self.rounds.end(now, &self.record, result.clone(), kind);
                 // The last round finishes a comparison that could not pause the services, for example.
                 let is_postponed = self.record.phase == Phase::Verifying
                     && is_refused
                     && !is_standby_full
-                    && !result.as_ref().is_err_and(|it| is_content_mismatch(it));
+                    && kind != FailureKind::ContentMismatch;
                 if self.accepts_loss() || is_postponed {
                     result = Ok(Summary::default());
                 }
@@ -336,10 +339,10 @@ impl Tracker {
                     }
                     Phase::Reversing if is_refused => self.handle_refused_reuse(error, cx),
                     Phase::Verifying | Phase::Stopping(_) | Phase::Restoring if is_refused => {
-                        self.abort(FailureKind::Other, error, cx)
+                        self.abort(kind, error, cx)
                     }
                     Phase::Publishing if is_refused && self.record.error.is_empty() => {
-                        self.abort(FailureKind::Other, error, cx)
+                        self.abort(kind, error, cx)
                     }
                     Phase::Verifying | Phase::Stopping(_) => self.stall(error, cx),
                     _ => self.waiting = Some(error),
@@ -363,7 +366,7 @@ impl Tracker {
             Vec::from_iter(self.waiting.clone().or_else(|| self.rounds.error()).or(disk_error));
         // The user needs this name most when the holder is lost.
         problems.extend(
-            self.rounds.error().filter(|it| self.waiting.is_some() && is_content_mismatch(it)),
+            self.rounds.error().filter(|_| self.waiting.is_some() && self.rounds.has_mismatch),
         );
         let can_copy = problems.is_empty();
         if self.record.phase == Phase::Copying {
@@ -386,6 +389,10 @@ impl Tracker {
             stop_after: self.plan.leases.iter().map(|it| it.stop_after()).min(),
             kill_after: self.plan.leases.iter().map(|it| it.kill_after()).max(),
             problem: problems.join("; "),
+            problem_kind: match self.rounds.has_mismatch {
+                true => FailureKind::ContentMismatch,
+                false => FailureKind::Other,
+            },
         }
     }
 

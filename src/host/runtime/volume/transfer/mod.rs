@@ -34,9 +34,10 @@ pub(super) use self::state::{Transfers, sync_dir};
 use super::{DATA_DIR, Volumes, check_name};
 use crate::archive::open_child_on_same_mount;
 use crate::base::id::{ClusterId, TaskId};
+use crate::host::disk;
 use crate::host::runtime::error::RuntimeError;
 use crate::host::transfer::{Channel, Message, Operation, PassError, Request};
-use crate::model::standby::NodeRequest;
+use crate::model::standby::{FailureKind, NodeRequest};
 use crate::model::volume::is_bind;
 
 /// The directory in `volumes` with the states and staging copies.
@@ -55,7 +56,8 @@ pub(in crate::host::runtime) trait Tasks {
 
 impl From<RuntimeError> for PassError {
     fn from(error: RuntimeError) -> Self {
-        Self::Failed(error.full_text())
+        let is_full = matches!(&error, RuntimeError::File { source, .. } if disk::is_full(source));
+        Self::of_disk(is_full, error.full_text())
     }
 }
 
@@ -96,12 +98,17 @@ impl Volumes {
             drop(turn);
             Ok(Some(request))
         });
-        let response = match &result {
-            Ok(_) => Message::Done,
-            Err(PassError::Failed(reason)) => Message::Failed(reason.clone()),
-            Err(error) => Message::Busy(error.to_string()),
+        let failed =
+            |kind: FailureKind, text: &String| (Message::Failed(text.clone()), kind.as_str());
+        let (response, kind) = match &result {
+            Ok(_) => (Message::Done, ""),
+            Err(PassError::Failed(reason)) => failed(FailureKind::Other, reason),
+            Err(PassError::FailedWith(kind, reason)) => failed(*kind, reason),
+            Err(error) => (Message::Busy(error.to_string()), ""),
         };
-        if let Err(error) = channel.send(&response).and_then(|()| channel.flush()) {
+        if let Err(error) =
+            channel.send_data(&response, kind.as_bytes()).and_then(|()| channel.flush())
+        {
             log::debug!("cannot respond to a volume transfer request: {error}");
         }
         result.inspect_err(|error| log::debug!("a volume transfer request failed: {error}")).ok()?

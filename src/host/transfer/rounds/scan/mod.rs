@@ -24,7 +24,7 @@ use crate::base::collections::BTreeMap;
 use crate::host::transfer::PassError;
 use crate::host::transfer::metadata::{Metadata, kind_of};
 use crate::host::transfer::protocol::FileKind;
-use crate::model::standby::{Size, Summary};
+use crate::model::standby::{FailureKind, Size, Summary};
 
 /// The most threads that hash during a pause.
 const THREADS_MAX: usize = 4;
@@ -112,12 +112,14 @@ pub(super) fn scan(
         Ok(()) => None,
         Err(Stop::Sink(error)) => return Err(error.into()),
         Err(Stop::Read(error)) if error.kind() == io::ErrorKind::TimedOut && deadline.is_some() => {
-            Some(format!(
+            Some(PassError::Failed(format!(
                 "the pause reached its limit while reading {path:?}: raise {PAUSE_SETTING}"
-            ))
+            )))
         }
-        Err(Stop::Read(error)) => Some(PassError::file("read", &path, &error).to_string()),
-        Err(corrupt @ Stop::Corrupt) => Some(format!("{path:?} {corrupt}")),
+        Err(Stop::Read(error)) => Some(PassError::file("read", &path, &error)),
+        Err(corrupt @ Stop::Corrupt) => {
+            Some(PassError::FailedWith(FailureKind::ContentMismatch, format!("{path:?} {corrupt}")))
+        }
     };
     sink.write(Change::EndOfPass, &[])?;
     reason.map_or(Ok(pass), |reason| Err(RoundError::Suspended(reason)))
