@@ -310,6 +310,65 @@ fn a_damaged_copy_names_its_files_and_needs_an_override() {
 }
 
 #[test]
+fn commands_wait_for_a_node_that_reconnects() {
+    let mut site = Site::new(2);
+    site.up("db: image: db, volumes: [./data:/data]");
+    for line in ["volume move ./data pi2", &format!("{ADD} ./data"), "volume move ./data pi1"] {
+        let mut pi2 = site.cluster.nodes.remove(PI2);
+        pi2.stop_daemon();
+        let states = || site.run("node ls --format {{.Status}}").out;
+        site.node().wait("the lost session", || states().find("Unknown"));
+        std::thread::scope(|scope| {
+            let command = scope.spawn(|| site.run(line));
+            // The request must arrive while the daemon is away.
+            std::thread::sleep(Duration::from_secs(1));
+            pi2.start_daemon();
+            command.join().unwrap();
+        });
+        site.cluster.nodes.push(pi2);
+    }
+    site.wait_on("db", PI1);
+}
+
+#[test]
+fn a_difference_from_the_copy_stops_even_a_forced_promotion() {
+    let site = Site::new(2);
+    site.up("db: image: db, volumes: [./data:/data]");
+    site.run("compose exec -T db sh -c 'echo one >/data/rows'");
+    // A round trusts only the change time of a file that is more than 2 s old.
+    std::thread::sleep(Duration::from_millis(3_200));
+    site.run(&format!("{ADD} ./data"));
+    let copy = File::options().write(true).open(site.copies(PI2, "rows").remove(0)).unwrap();
+    let modified = copy.metadata().unwrap().modified().unwrap();
+    copy.write_all_at(b"two", 0).and_then(|()| copy.set_modified(modified)).unwrap();
+    let refusal = site.fails("volume promote --force ./data");
+    site.remedy(&refusal, "volume promote --allow-damaged", "~/app/data");
+    let standby = site.node().api("/skep/standbys")[0].take();
+    assert_eq!([&standby["ErrorKind"], &standby["ProblemKind"]], ["content-mismatch"; 2]);
+    assert_eq!(site.read("db", "/data/rows"), "one\n");
+}
+
+#[test]
+fn a_drain_keeps_a_single_replica_until_the_next_node_has_its_image() {
+    let site = Site::from_nodes(vec![Node::start(), Node::start_on_small_disk(100 << 20)]);
+    let (pi2, ballast) =
+        (&site.cluster.nodes[PI2], site.cluster.nodes[PI2].data_root().join("full"));
+    site.run("node update --availability pause pi2");
+    site.up("web: image: plain");
+    site.wait_on("web", PI1);
+    site.run("compose exec -T web sh -c 'echo original >/name'");
+    pi2.ok(&["image", "rm", "db", "plain"]);
+    pi2.fill_disk(&ballast);
+    site.run("node update --availability active pi2");
+    site.run("node update --availability drain pi1");
+    let errors = || site.run("service ps --no-trunc --format {{.Error}} app_web").out;
+    site.node().wait("a failed pull", || errors().to_lowercase().find("no space left"));
+    assert_eq!(site.read("web", "/name"), "original\n");
+    fs::remove_file(ballast).unwrap();
+    site.wait_on("web", PI2);
+}
+
+#[test]
 fn a_new_mount_needs_space_and_a_removed_node_has_no_current_copy() {
     let mut site = Site::from_nodes(vec![Node::start(), Node::start_on_small_disk(100 << 20)]);
     site.up("db: image: db, volumes: [./data:/data]");
@@ -326,6 +385,7 @@ fn a_new_mount_needs_space_and_a_removed_node_has_no_current_copy() {
     site.switch_off(PI2);
     site.run("node rm pi2");
     assert!(status(&site).starts_with("Behind:"));
+    assert_eq!(site.node().api("/skep/standbys")[0]["NodeRemoved"], true);
 }
 
 #[test]
