@@ -26,7 +26,12 @@ impl World {
         let begin = |goal| Some(Command::Standby(StandbyCommand::Begin { id: record.id, goal }));
         let is_holder_connected = self.is_holder_connected(&record);
         let has_grown = self.uncopied_data(&record).is_some();
-        let command = match self.rng.below(40) {
+        match self.rng.below(40) {
+            // The next round copies the new data, so this state is too short for a random choice.
+            _ if has_grown && record.copied.freshness != Freshness::Incomplete => {
+                self.count("promotions of a group that has grown");
+                begin(Goal::Promotion)
+            }
             0..=2 if records.len() < 2 => self.add_standby(group),
             // A removal after a failed publication gives up the data.
             3 if !self.standbys.read_only.contains_key(&record.node) => Some(remove(&record)),
@@ -47,16 +52,7 @@ impl World {
             31 => Some(self.change_delay(record)),
             32..=34 if !is_holder_connected => Some(self.change_delay(record)),
             _ => Some(Command::Read),
-        };
-        if has_grown
-            && matches!(
-                command,
-                Some(Command::Standby(StandbyCommand::Begin { goal: Goal::Promotion, .. }))
-            )
-        {
-            self.count("promotions of a group that has grown");
         }
-        command
     }
 
     /// Claimed data of the standby's group that no round has copied.
