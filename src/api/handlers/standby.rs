@@ -19,7 +19,7 @@ use crate::model::engine::standby as json;
 use crate::model::engine::state::StandbyState;
 use crate::model::node::NodeState;
 use crate::model::standby::{
-    EXCLUSION_LEVEL, Freshness, Goal, Method, Phase, Standby, StandbyCommand,
+    EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, Phase, Standby, StandbyCommand,
 };
 use crate::model::status::CANCELLED;
 use crate::model::update_labels::POINT_REQUEST;
@@ -42,7 +42,14 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
 /// The standbys as the leader knows them. Without its response, they have no status.
 pub(crate) fn all(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
     let leader = view.leader.filter(|it| Some(*it) != view.node && !view.standbys.is_empty());
-    leader.and_then(|it| engine.peers().standbys(it).ok()).unwrap_or_else(|| local(engine, view))
+    let Some(mut all) = leader.and_then(|it| engine.peers().standbys(it).ok()) else {
+        return local(engine, view);
+    };
+    // An older leader does not set the field.
+    for standby in &mut all {
+        standby.node_removed = view.nodes.iter().all(|it| it.0.id.to_string() != standby.node_id);
+    }
+    all
 }
 
 fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
@@ -83,14 +90,16 @@ fn age_of_newest_point(engine: &dyn Engine, view: &View, record: &Standby) -> Op
 /// `POST /skep/standbys`.
 pub(super) fn add(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let request: json::StandbyRequest = request.json()?;
-    let (view, node) = (engine.view()?, &request.node);
-    let node = (!node.is_empty()).then(|| node::lookup(&view, node).map(|it| it.id)).transpose()?;
-    let measure =
-        |id, name: &str| smol::block_on(status(engine, &view, id, name, [true, false])).ok();
-    let command = Catalog::with_view(&view, |it| add_command(it, &request, node, &measure));
     let refusal =
         |reason| format!("cannot add a standby for {}: {reason}", describe(&request.name));
-    send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?)
+    node::retry_while_reconnecting(engine, &|view| {
+        let node = Some(&request.node).filter(|it| !it.is_empty());
+        let node = node.map(|it| node::lookup(view, it).map(|it| it.id)).transpose()?;
+        let measure =
+            |id, name: &str| smol::block_on(status(engine, view, id, name, [true, false])).ok();
+        let command = Catalog::with_view(view, |it| add_command(it, &request, node, &measure));
+        send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?)
+    })
 }
 
 /// `DELETE /skep/standbys/{id}`.
@@ -106,10 +115,12 @@ pub(super) fn promote(
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let goal = if request.query.flag("acceptLoss") { Goal::Promotion } else { Goal::Switchover };
-    if goal == Goal::Promotion && request.query.flag("allowDamaged") {
-        return send(engine, StandbyCommand::PromoteDamaged { id: number("the ID", id)? });
-    }
-    send(engine, StandbyCommand::Begin { id: number("the ID", id)?, goal })
+    let id = number("the ID", id)?;
+    let command = match goal == Goal::Promotion && request.query.flag("allowDamaged") {
+        true => StandbyCommand::PromoteDamaged { id },
+        false => StandbyCommand::Begin { id, goal },
+    };
+    node::retry_while_reconnecting(engine, &|_| send(engine, command.clone()))
 }
 
 /// `POST /skep/standbys/{id}/restore?point=NUMBER`.
@@ -119,12 +130,12 @@ pub(super) fn restore(
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let goal = Goal::Restore(number("point", request.query.text("point"))?);
-    let (id, view) = (number("the ID", id)?, engine.view()?);
-    view.standbys
-        .iter()
-        .filter(|it| it.id == id)
-        .try_for_each(|it| check_space(engine, &view, it))?;
-    send(engine, StandbyCommand::Begin { id, goal })
+    let id = number("the ID", id)?;
+    node::retry_while_reconnecting(engine, &|view| {
+        let mut found = view.standbys.iter().filter(|it| it.id == id);
+        found.try_for_each(|it| check_space(engine, view, it))?;
+        send(engine, StandbyCommand::Begin { id, goal })
+    })
 }
 
 /// Refuses a restore on a full disk, on which the stopped services might not start again.
@@ -194,8 +205,8 @@ pub(super) fn cancel_switchover(
     let record = view.standbys.iter().find(|it| {
         it.covers(name) && matches!(it.phase, Phase::Verifying | Phase::Stopping(Goal::Switchover))
     })?;
-    let error = CANCELLED.to_owned();
-    Some(send(engine, StandbyCommand::Abort { step: record.step, error }))
+    let (error, kind) = (CANCELLED.to_owned(), FailureKind::Cancelled);
+    Some(send(engine, StandbyCommand::Abort { step: record.step, error, kind }))
 }
 
 fn send(engine: &dyn Engine, command: StandbyCommand) -> Result<Reply, ApiError> {
@@ -238,10 +249,9 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         node.map_or_else(|| format!("{id} (removed)"), |(it, _)| it.display_name())
     };
     let settings = record.settings;
+    let node_removed = view.nodes.iter().all(|(it, _)| it.id != record.node);
     let state = match record.state() {
-        StandbyState::Current if view.nodes.iter().all(|(it, _)| it.id != record.node) => {
-            StandbyState::Behind
-        }
+        StandbyState::Current if node_removed => StandbyState::Behind,
         state => state,
     };
     let nodes = &mut view.nodes.iter().map(|it| it.0.as_ref());
@@ -258,6 +268,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         holder_name: name(record.copied.holder),
         node_id: record.node.to_string(),
         node_name: name(record.node),
+        node_removed,
         state,
         settings: json::StandbySettings {
             interval: Some(settings.interval.as_nanos()),
@@ -288,7 +299,9 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         stop_after: status.stop_after.map(Span::as_nanos),
         kill_after: status.kill_after.map(Span::as_nanos),
         failover_obstacle: obstacle.unwrap_or_default().to_owned(),
+        problem_kind: Some(status.problem_kind).filter(|_| !status.problem.is_empty()),
         problem: status.problem,
+        error_kind: record.error_kind.filter(|_| !record.error.is_empty()),
         error: record.error.clone(),
     }
 }
