@@ -1,4 +1,5 @@
 //! Connects the program of a one-off task to a client's streams. Both halves run in the container.
+//! Only the `compose run` of releases 0.7.0 and 0.8.0 uses this.
 //!
 //! The container's first process waits on an abstract socket. The client starts a second process
 //! with `exec`, which passes its standard streams and its terminal over that socket. The first

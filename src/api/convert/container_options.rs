@@ -46,6 +46,7 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         apparmor_profile: apparmor_profile.to_owned(),
         keep_unhealthy: spec.keep_unhealthy,
         await_attach: spec.await_attach,
+        console_size: spec.console_size[..].try_into().ok(),
         sharing: Sharing {
             network: Share::parse(&spec.network_mode).ok_or_else(|| {
                 invalid(format!(
@@ -132,6 +133,7 @@ pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
         cpu_shares: super::int(options.cpu_shares),
         keep_unhealthy: options.keep_unhealthy,
         await_attach: options.await_attach,
+        console_size: options.console_size.into_iter().flatten().collect(),
         ..json::ContainerSpec::default()
     }
 }

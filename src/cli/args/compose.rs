@@ -446,7 +446,7 @@ pub struct RunArgs {
     /// remove the services that are not in the file
     #[argh(switch)]
     pub remove_orphans: bool,
-    /// remove the task when it exits, which always happens without --detach
+    /// remove the container when it exits
     #[argh(switch)]
     pub rm: bool,
     /// publish the service's ports
@@ -455,7 +455,7 @@ pub struct RunArgs {
     /// use the service's names on its networks
     #[argh(switch)]
     pub use_aliases: bool,
-    /// mount a volume or path, as SOURCE:TARGET[:ro]
+    /// mount a volume or path, as [SOURCE:]TARGET[:OPTIONS]
     #[argh(option, arg_name = "list", short = 'v')]
     pub volume: Vec<String>,
     /// the service, the command and its arguments

@@ -139,7 +139,7 @@ fn connection_error(source: io::Error) -> CliError {
 }
 
 /// This terminal's `[rows, columns]`; empty without a terminal.
-fn terminal_size() -> Vec<u16> {
+pub(crate) fn terminal_size() -> Vec<u16> {
     let size = tcgetwinsize(io::stdout()).or_else(|_none| tcgetwinsize(io::stdin()));
     size.map(|size| vec![size.ws_row, size.ws_col]).unwrap_or_default()
 }

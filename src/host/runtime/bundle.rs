@@ -201,6 +201,9 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
         "noNewPrivileges": spec.no_new_privileges,
         "oomScoreAdj": spec.oom_score_adj.clamp(-1000, 1000),
     });
+    if let Some([height, width]) = spec.options.console_size {
+        process["consoleSize"] = json!({"height": height, "width": width});
+    }
     if let Some(profile) = parts.apparmor_profile {
         process["apparmorProfile"] = json!(profile);
     }

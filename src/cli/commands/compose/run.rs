@@ -4,9 +4,10 @@
 
 use super::{build, job};
 use crate::cli::args::compose::Run;
+use crate::cli::client::Client;
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::one_off::definition::check_name;
+use crate::cli::deploy::one_off::definition::{await_client, check_name};
 use crate::cli::deploy::one_off::{self, Session};
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
 use crate::cli::deploy::select::{load_stack, position};
@@ -15,7 +16,8 @@ use crate::cli::deploy::{cluster, deploy};
 use crate::cli::error::{CliError, report};
 use crate::compose::project::is_enabled;
 use crate::model::compose_labels::CONTAINER_NAME;
-use crate::model::engine::service::Service;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::kind::StartMode;
 use crate::model::name::NAME_BYTES_MAX;
 
@@ -72,7 +74,10 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
         let mut job = job::derive(service, &name, replica.map(|it| &**it), &project, args)?;
         job::set_command(&mut job, &project, args)?;
         job::add_mounts(&mut job, &args.volume, (&project, &stack), &ctx.client)?;
-        StartMode::AwaitClient.set(&mut job.spec.labels, (!args.detach).then_some(0));
+        if !args.detach {
+            avoid_old_nodes(&ctx.client, &mut job.spec)?;
+            await_client(&ctx.client, &mut job.spec)?;
+        }
         let mut extended = stack.clone();
         extended.services[index].is_skipped = true;
         extended.services.push(job);
@@ -100,4 +105,16 @@ fn free_name(service: &str, taken: &[&String]) -> String {
         )
     };
     (1..=taken.len() + 1).map(name).find(|it| !taken.contains(&it)).unwrap_or_default()
+}
+
+/// A node of release 0.7.0 or earlier would run the program without its input and output.
+fn avoid_old_nodes(client: &Client, spec: &mut ServiceSpec) -> Result<(), CliError> {
+    let is_old = |node: &Node| {
+        let mut numbers = node.description.engine.engine_version.split('.').map(str::parse::<u32>);
+        matches!((numbers.next(), numbers.next()), (Some(Ok(0)), Some(Ok(..8))))
+    };
+    let old = client.get::<Vec<Node>>("/nodes")?.into_iter().filter(is_old);
+    let placement = spec.task_template.placement.get_or_insert_default();
+    placement.constraints.extend(old.map(|node| format!("node.id!={}", node.id)));
+    Ok(())
 }

@@ -14,7 +14,9 @@ use crate::cli::client::{Client, container_path, data, services};
 pub(super) use crate::cli::commands::run::removal::prune;
 pub(super) use crate::cli::commands::run::removal::remove;
 use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::one_off::definition::{KEY, check_name, make_one_off, share_volumes};
+use crate::cli::deploy::one_off::definition::{
+    KEY, await_client, check_name, make_one_off, share_volumes,
+};
 use crate::cli::deploy::one_off::{self, Session, fail, project_of};
 use crate::cli::deploy::options::{DeployOptions, parse_pull_policy};
 use crate::cli::deploy::{cluster, deploy};
@@ -36,7 +38,10 @@ const PROJECT_NAME_BYTES_MAX: usize = 40;
 
 pub(super) fn create(args: &Create, ctx: &mut Context) -> Result<(), CliError> {
     let project = project_name(&args.flags);
-    let service = write(ctx, &project, &args.flags, &args.words, &|it| it.spec.stopped = true)?;
+    let service = write(ctx, &project, &args.flags, &args.words, &|it| {
+        it.spec.stopped = true;
+        Ok(())
+    })?;
     ctx.print_line(
         &ctx.client.get::<ContainerInspect>(&container_path(&service.spec.name, "json"))?.id,
     )
@@ -55,7 +60,7 @@ pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
     one_off::run(ctx, &service, &session)
 }
 
-fn write_for_run(args: &Run, ctx: &mut Context) -> Result<Service, CliError> {
+fn write_for_run(args: &Run, ctx: &Context) -> Result<Service, CliError> {
     let flags = &args.flags;
     if args.rm && flags.restart.as_ref().is_some_and(|it| it != "no") {
         return Err(plain("--rm cannot be combined with --restart"));
@@ -68,9 +73,7 @@ fn write_for_run(args: &Run, ctx: &mut Context) -> Result<Service, CliError> {
             share_volumes(service, None);
             make_one_off(&mut service.spec, true);
         }
-        if !args.detach {
-            StartMode::AwaitClient.set(&mut service.spec.labels, Some(0));
-        }
+        if args.detach { Ok(()) } else { await_client(&ctx.client, &mut service.spec) }
     };
     if !args.rm || flags.name.is_some() {
         return write(ctx, &project_name(flags), flags, &args.words, &adjust);
@@ -100,13 +103,13 @@ fn write(
     project: &str,
     flags: &ContainerFlags,
     words: &[String],
-    adjust: &dyn Fn(&mut Wanted),
+    adjust: &dyn Fn(&mut Wanted) -> Result<(), CliError>,
 ) -> Result<Service, CliError> {
     let client = &ctx.client;
     check_level(client)?;
     flags.name.iter().try_for_each(|name| check_name(client, name))?;
     let mut stack = definition::stack(client, project, flags, words)?;
-    adjust(&mut stack.services[0]);
+    adjust(&mut stack.services[0])?;
     let options = DeployOptions {
         resolve_image: parse_pull_policy(flags.pull.as_deref())?,
         with_registry_auth: true,

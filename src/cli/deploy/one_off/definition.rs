@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use crate::cli::attach::exec::terminal_size;
+use crate::cli::client::data::feature_level;
 use crate::cli::client::{Client, container_path};
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::select::load_stack;
@@ -14,7 +16,8 @@ use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
 use crate::model::engine::task::Task;
 use crate::model::host_path::may_hold_data;
-use crate::model::kind::ServiceKind;
+use crate::model::kind::{ServiceKind, StartMode};
+use crate::model::service::CONSOLE_SIZE_LEVEL;
 use crate::model::volume::LABEL_PINNED;
 
 /// The service's name in a document that was made from flags.
@@ -106,4 +109,13 @@ pub(crate) fn check_name(client: &Client, name: &str) -> Result<(), CliError> {
         Ok(_) | Err(CliError::Daemon { status: 400 | 404, .. }) => Ok(()),
         Err(error) => Err(error),
     }
+}
+
+/// Makes the first start keep its output for this command, and gives it this terminal's size.
+pub(crate) fn await_client(client: &Client, spec: &mut ServiceSpec) -> Result<(), CliError> {
+    StartMode::AwaitClient.set(&mut spec.labels, Some(0));
+    if container(spec).tty && feature_level(client)? >= CONSOLE_SIZE_LEVEL {
+        container(spec).console_size = terminal_size();
+    }
+    Ok(())
 }

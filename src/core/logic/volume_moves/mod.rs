@@ -22,18 +22,19 @@ mod coordinator;
 pub mod io;
 mod phase;
 
-use crate::base::collections::BTreeSet;
-
-pub use self::coordinator::Coordinator;
-use super::data::{has_started, mounted_names};
+use super::data::mounted_names;
 use super::manager::io::View;
+use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::model::container::ContainerStanding;
 use crate::model::node::{Node, NodeState};
 use crate::model::service::{Mode, RestartCondition, Service};
 use crate::model::task::{Task, TaskState};
+use crate::model::verdict::Verdict;
 use crate::model::volume_move::{Phase, VolumeMove};
+
+pub use self::coordinator::Coordinator;
 
 /// How long a task may take to stop and be cleaned up, in addition to its stop grace period.
 const STOP_MARGIN: Span = Span::from_secs(60);
@@ -158,12 +159,9 @@ pub fn successors(view: &View, current: &VolumeMove) -> Successors {
     };
     for task in view.tasks.iter().filter(|task| has_moved(task)) {
         let (service, state) = (&task.service_name, task.status.state);
-        let runs = is_on_target(task) && state == TaskState::Running && has_started(task);
+        let runs = is_on_target(task) && task.status.verdict(false).is_up();
         let is_expected = is_on_target(task) || task.node.is_none() || follows(task);
-        if matches!(state, TaskState::Rejected | TaskState::Failed)
-            && is_on_target(task)
-            && is_recent(task)
-        {
+        if task.status.verdict(false) == Verdict::Failed && is_on_target(task) && is_recent(task) {
             let (host, err) = (&current.to_name, &task.status.err);
             found.error = Some(format!("service {service} has failed on {host}: {err}"));
         } else if (is_expected && task.may_start(state) && !runs) || lacks_successor(task) {

@@ -86,13 +86,15 @@ extended! {
             cpu_shares: i64,
             /// A failing health check does not end the task.
             keep_unhealthy: bool,
-            /// The program starts only once `compose run` has attached to it.
+            /// The program starts only once the `compose run` of a released CLI has attached to it.
             await_attach: bool,
             /// `shareable`, or `service:NAME` to join such a network. `PidMode` and `IpcMode` also
             /// take these values.
             network_mode: String,
             /// Those that join its network cannot bypass its tunnel.
             kill_switch: bool,
+            /// The rows and columns of its terminal until a client attaches.
+            console_size: Vec<u16>,
         }
         nested { privileges: PrivilegesExtensions }
     }

@@ -11,6 +11,9 @@ use crate::model::encoding::schema::Since;
 /// The name of the AppArmor profile that skep loads.
 pub const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";
 
+/// The feature level of [`ContainerOptions::console_size`].
+pub const CONSOLE_SIZE_LEVEL: u32 = 12;
+
 /// The CPU shares that the kernel accepts.
 const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
 
@@ -42,11 +45,14 @@ pub struct ContainerOptions {
     /// A failing health check does not end the task.
     #[serde(with = "Since::<8>")]
     pub keep_unhealthy: bool,
-    /// The program starts only once a client has attached to it (`shim::attach`).
+    /// The program starts only once a client has attached to it. Only released CLIs set this.
     #[serde(with = "Since::<8>")]
     pub await_attach: bool,
     #[serde(with = "Since::<10>")]
     pub sharing: Sharing,
+    /// The rows and columns of its terminal until a client attaches.
+    #[serde(with = "Since::<12>")]
+    pub console_size: Option<[u16; 2]>,
 }
 
 impl ContainerOptions {
