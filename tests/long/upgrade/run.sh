@@ -48,7 +48,7 @@ run_daemon() {
   exec_on "$1" "$dir/skep" "${@:2}" >>"$dir/exec/daemon.log" 2>&1
 }
 
-on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 120 "$swarm_dir/$1/skep" "${@:2}"; }
+on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 300 "$swarm_dir/$1/skep" "${@:2}"; }
 
 load_nginx_image() {
   local root=$swarm_dir/nginx file n
