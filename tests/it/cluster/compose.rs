@@ -117,7 +117,7 @@ fn replicas_share_their_volume_and_move_with_it() {
 
     let empty = cluster.nodes.iter().find(|it| it.ok(&["volume", "ls", "-q"]).is_empty());
     let target = empty.expect("a node without a copy").info()["Swarm"]["NodeID"].take();
-    let moved = project.node.run(&["volume", "move", "app_data", target.as_str().unwrap()]);
+    let moved = project.node.skep(&["volume", "move", "app_data", target.as_str().unwrap()]);
     assert!(moved.code == 0 && !moved.err.contains("dump"), "an exited run joined it: {moved:?}");
     project.ok("run web $ echo moved >>/data/file");
     project.ok("down");

@@ -6,7 +6,6 @@
 //! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
 //! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
 
-use super::services::ServicePlan;
 use crate::base::collections::BTreeMap;
 use crate::cli::args::image::Pull;
 use crate::cli::client::{Client, encode};
@@ -20,7 +19,7 @@ use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
 use crate::model::engine::image::ImageInspect;
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
-use crate::model::image::reference::{Reference, strip_digest};
+use crate::model::image::reference::strip_digest;
 
 /// Has the daemon check a spec. The second argument is the query of that request.
 pub(crate) type Check<'a> = &'a dyn Fn(&ServiceSpec, &str) -> Result<ServiceCheck, CliError>;
@@ -141,15 +140,4 @@ fn resolve_id(client: &Client, image: &mut String) -> Result<(), CliError> {
     let unnamed = || plain(format!("image {image} has no name: run 'skep tag {image} NAME'"));
     *image = found.repo_digests.into_iter().chain(found.repo_tags).next().ok_or_else(unnamed)?;
     Ok(())
-}
-
-/// The note for a service whose tag now means another image.
-pub(crate) fn digest_note(service: &ServicePlan) -> Option<String> {
-    let (old, new) = (image_of(&service.current.as_ref()?.spec), image_of(&service.desired.spec));
-    let digest = |image: &str| Reference::parse(image).ok()?.digest();
-    let (tag, to) = (strip_digest(new), digest(new)?);
-    let from = digest(old).map_or_else(|| "each node's copy".to_owned(), |it| it.short());
-    (old != new && strip_digest(old) == tag).then(|| {
-        format!("Image {tag} of service {} changes from {from} to {}", service.name(), to.short())
-    })
 }

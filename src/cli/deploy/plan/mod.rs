@@ -14,7 +14,7 @@ mod socket;
 pub(crate) mod update_state;
 
 use self::addresses::{AddressPlan, AddressPlanner};
-use self::images::{Images, digest_note};
+use self::images::Images;
 use self::payloads::PayloadPlan;
 use self::services::{Planner, ServicePlan, needs_replacement};
 use super::cluster::Cluster;
@@ -34,6 +34,7 @@ use crate::model::compose_labels;
 use crate::model::engine::deploy::{DeployContext, DeployPlan};
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::image::reference::{Reference, strip_digest};
 use crate::model::service::sharing::SERVICE_PREFIX;
 use crate::model::verdict::Verdict;
 
@@ -305,6 +306,17 @@ fn replace(
 
 fn service_notes(service: &ServicePlan) -> impl Iterator<Item = String> {
     digest_note(service).into_iter().chain(kill_switch_note(service))
+}
+
+/// The note for a service whose tag now means another image.
+fn digest_note(service: &ServicePlan) -> Option<String> {
+    let (old, new) = (image_of(&service.current.as_ref()?.spec), image_of(&service.desired.spec));
+    let digest = |image: &str| Reference::parse(image).ok()?.digest();
+    let (tag, to) = (strip_digest(new), digest(new)?);
+    let from = digest(old).map_or_else(|| "each node's copy".to_owned(), |it| it.short());
+    (old != new && strip_digest(old) == tag).then(|| {
+        format!("Image {tag} of service {} changes from {from} to {}", service.name(), to.short())
+    })
 }
 
 pub(crate) fn kill_switch_note(service: &ServicePlan) -> Option<String> {
