@@ -78,7 +78,7 @@ secrets: {key: {environment: UNSET}}",
     );
     fs::write(project.path(".env"), "T=2").unwrap();
     let output = project.exits(0, "run --rm --cap-drop chown -e T a $ chown 1 /dir || echo $T");
-    assert!(output.out.trim() == "2" && output.err.contains("never updates them"), "{output:?}");
+    assert!(output.out.trim() == "2" && !output.err.contains("services.b"), "{output:?}");
     project.ok("run -d --rm --name shell a sh");
     project.ok("exec a true");
     node.ok(&["stop", "shell"]);
@@ -87,6 +87,7 @@ secrets: {key: {environment: UNSET}}",
     assert!(project.ok("config --variables").split_whitespace().skip(6).eq(["T", "false", "1"]));
     project.exits(1, "config");
     fs::write(project.path("missing"), "T=3").unwrap();
+    assert!(project.exits(1, "create b").err.contains("never updates them"));
     for (name, value, tag) in
         [("COMPOSE_ENV_FILES", "missing", 3), ("COMPOSE_DISABLE_ENV_FILE", "1", 1)]
     {

@@ -47,9 +47,9 @@ impl Runtime {
         self.volumes.check_claims(&volumes)?;
         client.hello()?;
         // A shim that does not report its state will not complete the start either.
-        if self.kill_on_error(task, &paths, client.wait_state(SHIM_TIMEOUT, |_| true))?.is_none() {
-            return self.exited_or_missing(task).map(Some);
-        }
+        let created =
+            self.kill_on_error(task, &paths, client.wait_state(SHIM_TIMEOUT, |_| true))?;
+        let Some(created) = created else { return self.exited_or_missing(task).map(Some) };
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Ok(None);
         }
@@ -64,7 +64,8 @@ impl Runtime {
         hit(Point::ContainerStarted);
         client.hello()?;
         let state = client.wait_state(SHIM_TIMEOUT, |_| true)?;
-        Ok(Some(state.filter(|state| !is_final(state)).map_or(0, |state| state.pid)))
+        // A shim that keeps an exit for its client has no pid, but its task must count as running.
+        Ok(Some(state.filter(|state| !is_final(state)).map_or(0, |_| created.pid)))
     }
 
     /// Handles a missing shim, which is expected only if the container ran and exited.

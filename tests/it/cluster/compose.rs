@@ -113,7 +113,7 @@ fn replicas_share_their_volume_and_move_with_it() {
     project.ok("exec --index 1 web $ echo row >/data/file");
     assert_eq!(read(2), "row");
     project.ok("exec --index 2 web touch /own/file");
-    project.ok("run -v ./dump:/dump web cp /data/file /dump");
+    project.ok("run -v ./dump:/dump web $ cat /data/file >/dump/file");
 
     let empty = cluster.nodes.iter().find(|it| it.ok(&["volume", "ls", "-q"]).is_empty());
     let target = empty.expect("a node without a copy").info()["Swarm"]["NodeID"].take();

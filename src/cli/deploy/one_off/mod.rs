@@ -129,8 +129,9 @@ pub(crate) fn wait_for_start(
         tasks.retain(|task| {
             task.service_id == service.id && earlier.iter().all(|it| it.id != task.id)
         });
+        // The program may have exited already. Its shim then keeps the output for this client.
         if let Some(task) =
-            tasks.iter().find(|it| it.verdict.has_process() || it.exit_code().is_some())
+            tasks.iter().find(|it| it.verdict.has_process() || it.status.container_status.is_some())
         {
             return Ok(task.container_id().clone());
         }

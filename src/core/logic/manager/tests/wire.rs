@@ -82,8 +82,10 @@ fn variant(value: &impl Debug) -> String {
 /// Checks that `samples` has every variant of its enum. Serde lists them when it rejects a name.
 fn assert_exhaustive<T: DeserializeOwned + Debug>(samples: &[T]) {
     let error = serde_json::from_str::<T>("\"?\"").unwrap_err().to_string();
-    let declared: BTreeSet<String> = error.split('`').skip(3).step_by(2).map(Into::into).collect();
-    assert_eq!(samples.iter().map(variant).collect::<BTreeSet<_>>(), declared);
+    // Some variants have their names in the API.
+    let plain = |name: &str| name.replace('_', "").to_lowercase();
+    let declared: BTreeSet<String> = error.split('`').skip(3).step_by(2).map(plain).collect();
+    assert_eq!(samples.iter().map(|it| plain(&variant(it))).collect::<BTreeSet<_>>(), declared);
 }
 
 fn commands() -> Vec<Command> {

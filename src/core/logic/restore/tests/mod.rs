@@ -575,7 +575,8 @@ fn a_reported_copy_replaces_only_an_earlier_standby_of_its_node() {
     ] {
         let mut store = restored(vec![known.clone()]);
         report_copy(&mut store, node, id, 2, promotion);
-        let found = store.standbys().into_iter().map(|it| (it.id, it.state().as_str(), it.is_unconfirmed));
+        let found =
+            store.standbys().into_iter().map(|it| (it.id, it.state().as_str(), it.is_unconfirmed));
         assert_eq!(Vec::from_iter(found), expected, "node {node} with copy {id}");
     }
 }
