@@ -1,242 +1,264 @@
 //! Maps a method and path to an API route. No I/O.
 
+use super::access::Access;
 use crate::model::payload::PayloadKind::{self, Config, Secret};
 
-/// An API endpoint, with the decoded name or ID from its path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Route<'a> {
+/// Declares [`Route`] from rows of `Variant: access`, so that every route has an access level.
+macro_rules! routes {
+    ($($(#[$doc:meta])* $name:ident $(($($field:ty),+))?: $access:ident,)*) => {
+        /// An API endpoint, with the decoded name or ID from its path.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub(crate) enum Route<'a> {
+            $($(#[$doc])* $name $(($($field),+))?,)*
+        }
+
+        impl Route<'_> {
+            /// The lowest access level whose clients may use this route.
+            pub(crate) const fn required_access(&self) -> Access {
+                match self {
+                    $(Self::$name { .. } => Access::$access,)*
+                }
+            }
+        }
+    };
+}
+
+routes! {
     /// `/_ping`
-    Ping,
+    Ping: ReadOnly,
     /// `/version`
-    Version,
+    Version: ReadOnly,
     /// `/info`
-    Info,
+    Info: ReadOnly,
     /// `/metrics`, which Docker has on a port of its own
-    Metrics,
+    Metrics: ReadOnly,
     /// `/auth`
-    Auth,
+    Auth: Full,
     /// `/events`
-    Events,
+    Events: ReadOnly,
     /// `/system/df`
-    DiskUsage,
+    DiskUsage: ReadOnly,
     /// `/containers/prune`
-    ContainersPrune,
+    ContainersPrune: Full,
     /// `/build/prune`
-    BuildPrune,
+    BuildPrune: Full,
     /// `/plugins`
-    Plugins,
+    Plugins: ReadOnly,
     /// `GET /plugins/{name}/json`
-    Plugin(&'a str),
+    Plugin(&'a str): ReadOnly,
     /// `GET /swarm`
-    Swarm,
+    // The response has the join tokens.
+    Swarm: Full,
     /// `/swarm/init`
-    SwarmInit,
+    SwarmInit: Full,
     /// `/swarm/join`
-    SwarmJoin,
+    SwarmJoin: Full,
     /// `/swarm/update`
-    SwarmUpdate,
+    SwarmUpdate: Full,
     /// `/swarm/leave`
-    SwarmLeave,
+    SwarmLeave: Full,
     /// `/swarm/unlock`
-    SwarmUnlock,
+    SwarmUnlock: Full,
     /// `GET /swarm/unlockkey`
-    SwarmUnlockKey,
+    SwarmUnlockKey: Full,
     /// `GET /skep/backup`
-    Backup,
+    Backup: Full,
     /// `GET /skep/store`
-    Store,
+    // Only current managers reach the peer socket, and Raft replicates the store to them anyway.
+    Store: Peer,
     /// `POST /skep/restore`
-    Restore,
+    Restore: Full,
     /// `GET /skep/restore`
-    RestoreStatus,
+    RestoreStatus: Full,
     /// `POST /swarm/finalize-upgrade`
-    SwarmFinalizeUpgrade,
+    SwarmFinalizeUpgrade: Full,
     /// `/skep/shutdown`, which Docker does not have
-    Shutdown,
+    Shutdown: Full,
     /// `/skep/upgrade`, which Docker does not have
-    Upgrade,
+    Upgrade: Peer,
     /// `GET /nodes`
-    Nodes,
+    Nodes: ReadOnly,
     /// `GET /nodes/{id}`
-    Node(&'a str),
+    Node(&'a str): ReadOnly,
     /// `POST /nodes/{id}/update`
-    NodeUpdate(&'a str),
+    NodeUpdate(&'a str): Full,
     /// `DELETE /nodes/{id}`
-    NodeRemove(&'a str),
+    NodeRemove(&'a str): Full,
     /// `GET /services`
-    Services,
+    Services: ReadOnly,
     /// `/services/create`
-    ServiceCreate,
+    ServiceCreate: Full,
     /// `GET /services/{id}`
-    Service(&'a str),
+    Service(&'a str): ReadOnly,
     /// `/services/{id}/update`
-    ServiceUpdate(&'a str),
+    ServiceUpdate(&'a str): Full,
     /// `DELETE /services/{id}`
-    ServiceRemove(&'a str),
+    ServiceRemove(&'a str): Full,
     /// `/services/{id}/logs`
-    ServiceLogs(&'a str),
+    ServiceLogs(&'a str): ReadOnly,
     /// `POST /skep/services/check`, which Docker does not have
-    ServiceCheck,
+    ServiceCheck: Full,
     /// `POST /skep/deploy-plan`, which Docker does not have
-    DeployPlan,
+    DeployPlan: Full,
     /// `GET /skep/logs`, which Docker does not have
-    MergedLogs,
+    MergedLogs: ReadOnly,
     /// `GET /tasks`
-    Tasks,
+    Tasks: ReadOnly,
     /// `GET /skep/tasks`, which Docker does not have
-    LocalTasks,
+    LocalTasks: ReadOnly,
     /// `GET /skep/pulls`, which Docker does not have
-    Pulls,
+    Pulls: ReadOnly,
     /// `GET /tasks/{id}`
-    Task(&'a str),
+    Task(&'a str): ReadOnly,
     /// `/tasks/{id}/logs`
-    TaskLogs(&'a str),
+    TaskLogs(&'a str): ReadOnly,
     /// `GET /containers/json`
-    Containers,
+    Containers: ReadOnly,
     /// `GET /containers/{name}/json`
-    Container(&'a str),
+    Container(&'a str): ReadOnly,
     /// `GET /containers/{name}/logs`
-    ContainerLogs(&'a str),
+    ContainerLogs(&'a str): ReadOnly,
     /// `POST /containers/{name}/start`
-    ContainerStart(&'a str),
+    ContainerStart(&'a str): Peer,
     /// `POST /containers/{name}/stop`
-    ContainerStop(&'a str),
+    ContainerStop(&'a str): Peer,
     /// `POST /containers/{name}/restart`
-    ContainerRestart(&'a str),
+    ContainerRestart(&'a str): Peer,
     /// `POST /containers/{name}/kill`
-    ContainerKill(&'a str),
+    ContainerKill(&'a str): Peer,
     /// `POST /containers/{name}/pause`
-    ContainerPause(&'a str),
+    ContainerPause(&'a str): Peer,
     /// `POST /containers/{name}/unpause`
-    ContainerUnpause(&'a str),
+    ContainerUnpause(&'a str): Peer,
     /// `POST /containers/{name}/wait`
-    ContainerWait(&'a str),
+    ContainerWait(&'a str): Peer,
     /// `GET /containers/{name}/stats`
-    ContainerStats(&'a str),
+    ContainerStats(&'a str): ReadOnly,
     /// `GET /containers/{name}/top`
-    ContainerTop(&'a str),
+    ContainerTop(&'a str): ReadOnly,
     /// `GET /skep/usage`, which Docker does not have
-    Usage,
+    Usage: ReadOnly,
     /// `GET /skep/warnings`, which Docker does not have
-    Warnings,
+    Warnings: ReadOnly,
     /// `GET /skep/check`, which Docker does not have
-    CheckMembers,
+    CheckMembers: ReadOnly,
     /// `POST /skep/check`
-    CheckProbes,
+    CheckProbes: Peer,
     /// `GET` or `HEAD /containers/{name}/archive`
-    ArchiveGet(&'a str),
+    ArchiveGet(&'a str): Peer,
     /// `PUT /containers/{name}/archive`
-    ArchivePut(&'a str),
+    ArchivePut(&'a str): Peer,
     /// `POST /containers/{name}/exec`
-    ExecCreate(&'a str),
+    ExecCreate(&'a str): Full,
     /// `GET /exec/{id}/json`
-    Exec(&'a str),
+    Exec(&'a str): Full,
     /// `POST /exec/{id}/resize`
-    ExecResize(&'a str),
+    ExecResize(&'a str): Full,
     /// `GET /networks`
-    Networks,
+    Networks: ReadOnly,
     /// `GET /networks/{id}`
-    Network(&'a str),
+    Network(&'a str): ReadOnly,
     /// `/networks/create`
-    NetworkCreate,
+    NetworkCreate: Full,
     /// `/networks/prune`
-    NetworksPrune,
+    NetworksPrune: Full,
     /// `DELETE /networks/{id}`
-    NetworkRemove(&'a str),
+    NetworkRemove(&'a str): Full,
     /// `GET /secrets`, `GET /configs`
-    Payloads(PayloadKind),
+    Payloads(PayloadKind): Full,
     /// `GET /secrets/{id}`, `GET /configs/{id}`
-    Payload(PayloadKind, &'a str),
+    Payload(PayloadKind, &'a str): Full,
     /// `/secrets/create`, `/configs/create`
-    PayloadCreate(PayloadKind),
+    PayloadCreate(PayloadKind): Full,
     /// `/secrets/{id}/update`, `/configs/{id}/update`
-    PayloadUpdate(PayloadKind, &'a str),
+    PayloadUpdate(PayloadKind, &'a str): Full,
     /// `DELETE /secrets/{id}`, `DELETE /configs/{id}`
-    PayloadRemove(PayloadKind, &'a str),
+    PayloadRemove(PayloadKind, &'a str): Full,
     /// `/skep/secrets/{id}/compare`, which Docker does not have
-    SecretCompare(&'a str),
+    SecretCompare(&'a str): Full,
     /// `POST /skep/registry-auth`, which Docker does not have
-    RegistryAuthUpdate,
+    RegistryAuthUpdate: Full,
     /// `DELETE /skep/registry-auth`, which Docker does not have
-    RegistryAuthRemove,
+    RegistryAuthRemove: Full,
     /// `/images/json`
-    Images,
+    Images: ReadOnly,
     /// `/images/create`
-    ImagePull,
+    ImagePull: Full,
     /// `/images/load`
-    ImageLoad,
+    ImageLoad: Full,
     /// `/images/prune`
-    ImagesPrune,
+    ImagesPrune: Full,
     /// `/images/{name}/json`
-    Image(&'a str),
+    Image(&'a str): ReadOnly,
     /// `/images/{name}/history`
-    ImageHistory(&'a str),
+    ImageHistory(&'a str): Full,
     /// `/images/{name}/tag`
-    ImageTag(&'a str),
+    ImageTag(&'a str): Full,
     /// `/images/{name}/get`, or `/images/get`
-    ImageSave(Option<&'a str>),
+    ImageSave(Option<&'a str>): Full,
     /// `DELETE /images/{name}`
-    ImageRemove(&'a str),
+    ImageRemove(&'a str): Full,
     /// `/distribution/{name}/json`
-    Distribution(&'a str),
+    // The lookup uses the cluster's credentials.
+    Distribution(&'a str): Full,
     /// `GET /volumes`
-    Volumes,
+    Volumes: ReadOnly,
     /// `/volumes/create`
-    VolumeCreate,
+    VolumeCreate: Full,
     /// `/volumes/prune`
-    VolumesPrune,
+    VolumesPrune: Full,
     /// `GET /volumes/{name}`
-    Volume(&'a str),
+    Volume(&'a str): ReadOnly,
     /// `DELETE /volumes/{name}`
-    VolumeRemove(&'a str),
+    VolumeRemove(&'a str): Peer,
     /// `GET /skep/volumes/{name}/archive`, which Docker does not have
-    VolumeExport(&'a str),
+    VolumeExport(&'a str): Peer,
     /// `PUT /skep/volumes/{name}/archive`, which Docker does not have
-    VolumeImport(&'a str),
+    VolumeImport(&'a str): Peer,
     /// `GET /skep/volumes`, which Docker does not have
-    ClusterVolumes,
+    ClusterVolumes: ReadOnly,
     /// `/skep/volumes/{name}/release`, which Docker does not have
-    VolumeRelease(&'a str),
+    VolumeRelease(&'a str): Full,
     /// `GET /skep/data`, which Docker does not have
-    DataStatus,
+    DataStatus: Peer,
     /// `POST /skep/bind-claims`, which Docker does not have
-    BindClaim,
+    BindClaim: Full,
     /// `POST /skep/volume-transfer`, which managers use to move a volume
-    VolumeTransfer,
+    VolumeTransfer: Peer,
     /// `GET /skep/volume-moves`, which Docker does not have
-    VolumeMoves,
+    VolumeMoves: ReadOnly,
     /// `POST /skep/volume-moves`
-    VolumeMoveStart,
+    VolumeMoveStart: Full,
     /// `DELETE /skep/volume-moves/{volume}`
-    VolumeMoveCancel(&'a str),
+    VolumeMoveCancel(&'a str): Full,
     /// `GET /skep/standbys`, which Docker does not have
-    Standbys,
+    Standbys: ReadOnly,
     /// `POST /skep/standbys`
-    StandbyAdd,
+    StandbyAdd: Full,
     /// `DELETE /skep/standbys/{id}`
-    StandbyRemove(&'a str),
+    StandbyRemove(&'a str): Full,
     /// `/skep/standbys/{id}/promote`
-    StandbyPromote(&'a str),
+    StandbyPromote(&'a str): Full,
     /// `/skep/standbys/{id}/restore`
-    StandbyRestore(&'a str),
+    StandbyRestore(&'a str): Full,
     /// `GET /skep/restore-points`, which Docker does not have
-    RestorePoints,
+    RestorePoints: ReadOnly,
     /// `POST /skep/restore-points`
-    RestorePointCopy,
+    RestorePointCopy: Peer,
     /// `GET /skep/detached-copies`, which Docker does not have
-    DetachedCopies,
+    DetachedCopies: ReadOnly,
     /// `POST /skep/detached-copies`
-    DetachedCopyChange,
+    DetachedCopyChange: Peer,
     /// `POST /skep/takeover-plan`, which Docker does not have
-    TakeoverPlan,
+    TakeoverPlan: Full,
     /// `GET /skep/project-files`, which Docker does not have
-    ProjectFiles,
+    ProjectFiles: Full,
     /// `POST /skep/project-files`
-    ProjectFilesUpdate,
+    ProjectFilesUpdate: Full,
     /// A Docker endpoint that skep does not implement.
-    Unimplemented,
+    Unimplemented: Full,
     /// An unknown path.
-    NotFound,
+    NotFound: ReadOnly,
 }
 
 /// First path segments under which Docker has more endpoints than [`Route`] covers.
