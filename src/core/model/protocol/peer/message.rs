@@ -27,15 +27,25 @@ pub const MEMBER_BYTES_MAX: usize = 2 << 20;
 /// The frame version of formats that never change.
 const FRAME_VERSION: u16 = 1;
 
-/// Generates [`Message`], [`limit`] and the codec from rows of `Variant = frame kind, size limit;`.
+/// Generates [`Message`], its frame kinds, [`limit`] and the codec from rows of
+/// `Variant = KIND(number), size limit;`. The numbers start at 256 and are never reused.
+///
 /// The section determines the payload: `typed` is a serde value, `opaque` is a `Vec<u8>` that is
 /// sent unchanged, and `empty` has none.
 macro_rules! messages {
     (
-        typed { $($(#[$t_doc:meta])* $typed:ident($payload:ty) = $t_kind:ident, $t_max:ident;)* }
-        opaque { $($(#[$o_doc:meta])* $opaque:ident = $o_kind:ident, $o_max:ident;)* }
-        empty { $($(#[$e_doc:meta])* $empty:ident = $e_kind:ident, $e_max:ident;)* }
+        typed { $(
+            $(#[$t_doc:meta])* $typed:ident($payload:ty) = $t_kind:ident($t_id:literal), $t_max:ident;
+        )* }
+        opaque { $($(#[$o_doc:meta])* $opaque:ident = $o_kind:ident($o_id:literal), $o_max:ident;)* }
+        empty { $($(#[$e_doc:meta])* $empty:ident = $e_kind:ident($e_id:literal), $e_max:ident;)* }
     ) => {
+        impl Kind {
+            $(pub const $t_kind: Self = Self($t_id);)*
+            $(pub const $o_kind: Self = Self($o_id);)*
+            $(pub const $e_kind: Self = Self($e_id);)*
+        }
+
         /// The content of one frame.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Message {
@@ -101,95 +111,95 @@ macro_rules! messages {
 messages! {
     typed {
         /// Starts every connection.
-        Hello(Hello) = PEER_HELLO, SMALL_BYTES_MAX;
+        Hello(Hello) = PEER_HELLO(256), SMALL_BYTES_MAX;
         /// Accepts the call.
-        Welcome(Welcome) = PEER_WELCOME, SMALL_BYTES_MAX;
+        Welcome(Welcome) = PEER_WELCOME(257), SMALL_BYTES_MAX;
         /// Refuses and ends the call.
-        Refused(Refusal) = PEER_REFUSED, SMALL_BYTES_MAX;
+        Refused(Refusal) = PEER_REFUSED(258), SMALL_BYTES_MAX;
         /// A join request; the response is `Joined`.
-        Join(Join) = PEER_JOIN, JOIN_BYTES_MAX;
+        Join(Join) = PEER_JOIN(259), JOIN_BYTES_MAX;
         /// A new member's credentials.
-        Joined(Joined) = PEER_JOINED, JOIN_BYTES_MAX;
+        Joined(Joined) = PEER_JOINED(260), JOIN_BYTES_MAX;
         /// The renewed certificate.
-        Renewed(Renewed) = PEER_RENEWED, JOIN_BYTES_MAX;
+        Renewed(Renewed) = PEER_RENEWED(262), JOIN_BYTES_MAX;
         /// The caller's first message in a session.
-        Register(Registration) = PEER_REGISTER, JOIN_BYTES_MAX;
+        Register(Registration) = PEER_REGISTER(271), JOIN_BYTES_MAX;
         /// Any other session update.
-        SessionUpdate(SessionUpdate) = PEER_SESSION_UPDATE, JOIN_BYTES_MAX;
+        SessionUpdate(SessionUpdate) = PEER_SESSION_UPDATE(266), JOIN_BYTES_MAX;
         /// The response, if any, is a `Pong` with the same number.
-        Ping(u64) = PEER_PING, SMALL_BYTES_MAX;
+        Ping(u64) = PEER_PING(267), SMALL_BYTES_MAX;
         /// The response to a `Ping`.
-        Pong(u64) = PEER_PONG, SMALL_BYTES_MAX;
+        Pong(u64) = PEER_PONG(268), SMALL_BYTES_MAX;
         /// The leader of a restored cluster, in this epoch, requests the node's tasks.
-        LocalStateRequest(u64) = PEER_LOCAL_STATE_REQUEST, SMALL_BYTES_MAX;
+        LocalStateRequest(u64) = PEER_LOCAL_STATE_REQUEST(340), SMALL_BYTES_MAX;
         /// Asks a manager to connect to the caller, which advertises this `host:port`.
-        DialBack(String) = PEER_DIAL_BACK, SMALL_BYTES_MAX;
+        DialBack(String) = PEER_DIAL_BACK(370), SMALL_BYTES_MAX;
         /// The response to `DialBack`: whether the manager reached the caller.
-        DialBackResult(bool) = PEER_DIAL_BACK_RESULT, SMALL_BYTES_MAX;
+        DialBackResult(bool) = PEER_DIAL_BACK_RESULT(371), SMALL_BYTES_MAX;
         /// Asks for a round of each standby of the caller's data. A repeated token starts none.
-        LastRounds(u64) = PEER_LAST_ROUNDS, SMALL_BYTES_MAX;
+        LastRounds(u64) = PEER_LAST_ROUNDS(390), SMALL_BYTES_MAX;
         /// The response to `LastRounds`, unless a round has failed.
-        LastRoundsEnded(bool) = PEER_LAST_ROUNDS_ENDED, SMALL_BYTES_MAX;
+        LastRoundsEnded(bool) = PEER_LAST_ROUNDS_ENDED(391), SMALL_BYTES_MAX;
         /// A manager's request for logs.
-        LogsRequest(LogsRequest) = PEER_LOGS_REQUEST, JOIN_BYTES_MAX;
+        LogsRequest(LogsRequest) = PEER_LOGS_REQUEST(281), JOIN_BYTES_MAX;
         /// Log lines in time order. An empty list means that all existing lines were sent.
-        Logs(Vec<TaskLine>) = PEER_LOGS, MEMBER_BYTES_MAX;
+        Logs(Vec<TaskLine>) = PEER_LOGS(282), MEMBER_BYTES_MAX;
         /// A manager's request to run a process in a container.
-        ExecRequest(ExecRequest) = PEER_EXEC_REQUEST, JOIN_BYTES_MAX;
+        ExecRequest(ExecRequest) = PEER_EXEC_REQUEST(290), JOIN_BYTES_MAX;
         /// A message of a running exec session.
-        Exec(ExecMessage) = PEER_EXEC, JOIN_BYTES_MAX;
+        Exec(ExecMessage) = PEER_EXEC(291), JOIN_BYTES_MAX;
         /// In a request, volumes of the caller. In the response, those that services refer to.
-        VolumeNames(BTreeSet<String>) = PEER_VOLUME_NAMES, MEMBER_BYTES_MAX;
+        VolumeNames(BTreeSet<String>) = PEER_VOLUME_NAMES(295), MEMBER_BYTES_MAX;
         /// The images that the caller could remove.
-        ImageNames(Vec<ImageNames>) = PEER_IMAGE_NAMES, MEMBER_BYTES_MAX;
+        ImageNames(Vec<ImageNames>) = PEER_IMAGE_NAMES(330), MEMBER_BYTES_MAX;
         /// The response to `ImageNames`.
-        ImageUses(ImageUses) = PEER_IMAGE_USES, MEMBER_BYTES_MAX;
+        ImageUses(ImageUses) = PEER_IMAGE_USES(331), MEMBER_BYTES_MAX;
         /// Asks whether the image tag of one of these tasks now refers to another image.
-        CheckImages(Vec<TaskId>) = PEER_CHECK_IMAGES, JOIN_BYTES_MAX;
+        CheckImages(Vec<TaskId>) = PEER_CHECK_IMAGES(297), JOIN_BYTES_MAX;
         /// The response to `CheckImages`.
-        ImagesStale(bool) = PEER_IMAGES_STALE, SMALL_BYTES_MAX;
+        ImagesStale(bool) = PEER_IMAGES_STALE(298), SMALL_BYTES_MAX;
         /// Asks a node to send ARP probes for an address.
-        ProbeAddress(Ipv4Addr) = PEER_PROBE_ADDRESS, SMALL_BYTES_MAX;
+        ProbeAddress(Ipv4Addr) = PEER_PROBE_ADDRESS(360), SMALL_BYTES_MAX;
         /// The response to `ProbeAddress`; `None` if the node is not on the address's subnet.
-        AddressProbed(Option<ProbeReport>) = PEER_ADDRESS_PROBED, SMALL_BYTES_MAX;
+        AddressProbed(Option<ProbeReport>) = PEER_ADDRESS_PROBED(361), SMALL_BYTES_MAX;
         /// A manager's request about a node's images.
-        ImageCommand(ImageCommand) = PEER_IMAGE_COMMAND, SMALL_BYTES_MAX;
+        ImageCommand(ImageCommand) = PEER_IMAGE_COMMAND(320), SMALL_BYTES_MAX;
         /// The response to `ImageCommand`.
-        Inventory(Inventory) = PEER_INVENTORY, MEMBER_BYTES_MAX;
+        Inventory(Inventory) = PEER_INVENTORY(321), MEMBER_BYTES_MAX;
         /// A node's request to the leader for an image.
-        ImageRequest(ImageRequest) = PEER_IMAGE_REQUEST, SMALL_BYTES_MAX;
+        ImageRequest(ImageRequest) = PEER_IMAGE_REQUEST(322), SMALL_BYTES_MAX;
         /// The response to `ImageRequest`.
-        ImageResponse(ImageResponse) = PEER_IMAGE_RESPONSE, JOIN_BYTES_MAX;
+        ImageResponse(ImageResponse) = PEER_IMAGE_RESPONSE(323), JOIN_BYTES_MAX;
         /// A node's request to another for a blob.
-        BlobRequest(BlobRequest) = PEER_BLOB_REQUEST, SMALL_BYTES_MAX;
+        BlobRequest(BlobRequest) = PEER_BLOB_REQUEST(324), SMALL_BYTES_MAX;
     }
     opaque {
         /// A certificate request (PKCS#10, DER); the response is `Renewed`.
-        Renew = PEER_RENEW, SMALL_BYTES_MAX;
+        Renew = PEER_RENEW(261), SMALL_BYTES_MAX;
         /// A Raft message, in Raft's codec.
-        Raft = PEER_RAFT, MEMBER_BYTES_MAX;
+        Raft = PEER_RAFT(263), MEMBER_BYTES_MAX;
         /// A leading fragment of the next `Assign`, `Mesh` or `Report`, which is too large for
         /// one frame.
-        Part = PEER_PART, MEMBER_BYTES_MAX;
+        Part = PEER_PART(272), MEMBER_BYTES_MAX;
         /// Assignments, in the dispatcher's codec.
-        Assign = PEER_ASSIGN, MEMBER_BYTES_MAX;
+        Assign = PEER_ASSIGN(264), MEMBER_BYTES_MAX;
         /// Mesh records, in the dispatcher's codec.
-        Mesh = PEER_MESH, MEMBER_BYTES_MAX;
+        Mesh = PEER_MESH(300), MEMBER_BYTES_MAX;
         /// A worker's report, in the dispatcher's codec.
-        Report = PEER_REPORT, MEMBER_BYTES_MAX;
+        Report = PEER_REPORT(265), MEMBER_BYTES_MAX;
         /// A command for the leader, in the store's codec; the response is `Forwarded`.
-        Forward = PEER_FORWARD, MEMBER_BYTES_MAX;
+        Forward = PEER_FORWARD(269), MEMBER_BYTES_MAX;
         /// The leader's response.
-        Forwarded = PEER_FORWARDED, MEMBER_BYTES_MAX;
+        Forwarded = PEER_FORWARDED(270), MEMBER_BYTES_MAX;
     }
     empty {
         /// The caller's daemon is restarting gracefully.
-        Restarting = PEER_RESTARTING, SMALL_BYTES_MAX;
+        Restarting = PEER_RESTARTING(273), SMALL_BYTES_MAX;
         /// The caller's host is shutting down along with its tasks, or the node is leaving the
         /// cluster. As the first message of a session, it means that the node joined but never ran
         /// and should be removed.
-        ShuttingDown = PEER_SHUTTING_DOWN, SMALL_BYTES_MAX;
+        ShuttingDown = PEER_SHUTTING_DOWN(280), SMALL_BYTES_MAX;
         /// All logs have ended.
-        LogsEnd = PEER_LOGS_END, SMALL_BYTES_MAX;
+        LogsEnd = PEER_LOGS_END(283), SMALL_BYTES_MAX;
     }
 }
