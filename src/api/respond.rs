@@ -59,7 +59,7 @@ impl Reply {
     #[must_use]
     pub(crate) fn error(error: &ApiError) -> Self {
         let body = error_body(&error.message).into_bytes();
-        let headers = vec![(error_code::HEADER, error.code.name().to_owned())];
+        let headers = vec![(error_code::HEADER, error.code.as_str().to_owned())];
         Self::Buffered { status: error.status, content_type: JSON, headers, body }
     }
 
@@ -110,7 +110,7 @@ fn error_body(message: &str) -> String {
 pub(crate) fn plain_error(error: &ApiError) -> String {
     let body = error_body(&error.message);
     let mut text = stream_head(error.status, JSON);
-    text.extend([error_code::HEADER, ": ", error.code.name(), "\r\n"]);
+    text.extend([error_code::HEADER, ": ", error.code.as_str(), "\r\n"]);
     text.push_str(&format!("Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()));
     text
 }

@@ -119,14 +119,7 @@ pub(super) fn health(health: &Health) -> json::HealthConfig {
 }
 
 fn bind_options(propagation: Propagation) -> json::BindOptions {
-    let propagation = match propagation {
-        Propagation::Rprivate => "",
-        Propagation::Private => "private",
-        Propagation::Rshared => "rshared",
-        Propagation::Shared => "shared",
-        Propagation::Rslave => "rslave",
-        Propagation::Slave => "slave",
-    };
+    let propagation = if propagation == Propagation::Rprivate { "" } else { propagation.as_str() };
     json::BindOptions { propagation: propagation.to_owned(), ..json::BindOptions::default() }
 }
 
@@ -204,12 +197,7 @@ fn resources(resources: &Resources) -> task_json::ResourceRequirements {
 
 fn restart(policy: &RestartPolicy) -> task_json::RestartPolicy {
     task_json::RestartPolicy {
-        condition: match policy.condition {
-            RestartCondition::None => "none",
-            RestartCondition::OnFailure => "on-failure",
-            RestartCondition::Any => "any",
-        }
-        .to_owned(),
+        condition: policy.condition.to_string(),
         delay: Some(nanos(policy.delay)),
         max_attempts: Some(policy.max_attempts),
         window: Some(nanos(policy.window)).filter(|window| *window != 0),

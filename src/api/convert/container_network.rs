@@ -23,8 +23,7 @@ pub(super) fn exposed_ports(task: &Task, image_ports: &[String]) -> Vec<String> 
     let declared = entries
         .filter_map(parse_ports)
         .flat_map(|(range, protocol)| range.map(move |port| format!("{port}/{protocol}")));
-    let targets =
-        task.ports.iter().map(|it| format!("{}/{}", it.target, service::port(it).protocol));
+    let targets = task.ports.iter().map(|it| format!("{}/{}", it.target, it.protocol));
     declared.take(EXPOSED_PORTS_MAX).chain(targets).chain(image_ports.iter().cloned()).collect()
 }
 
@@ -119,7 +118,7 @@ pub(super) fn bindings(task: &Task) -> PortMap {
     let ingress =
         task.ports.iter().filter(|it| it.mode == PublishMode::Ingress && task.kind().is_compose());
     for port in task.status.ports.iter().chain(ingress) {
-        let key = format!("{}/{}", port.target, service::port(port).protocol);
+        let key = format!("{}/{}", port.target, port.protocol);
         ports.entry(key).or_default().get_or_insert_default().push(PortBinding {
             host_ip: port.host_ip.map_or_else(|| "0.0.0.0".to_owned(), |ip| ip.to_string()),
             host_port: port.published.to_string(),

@@ -152,7 +152,8 @@ fn bind_kind(
     read_only: bool,
     bind: &json::BindOptions,
 ) -> Result<MountKind, ApiError> {
-    let propagation = propagation(&bind.propagation)?;
+    let propagation = Propagation::from_field(&bind.propagation)
+        .ok_or_else(|| invalid(format!("invalid MountPropagation: \"{}\"", bind.propagation)))?;
     let (writable, forced) = (bind.read_only_non_recursive, bind.read_only_force_recursive);
     if !writable && !forced {
         return Ok(MountKind::Bind { source, propagation, non_recursive: bind.non_recursive });
@@ -175,18 +176,6 @@ fn bind_kind(
         return reject("ReadOnlyForceRecursive needs the propagation rprivate");
     }
     Ok(MountKind::BindReadOnly { source, propagation, recursive: forced })
-}
-
-fn propagation(text: &str) -> Result<Propagation, ApiError> {
-    Ok(match text {
-        "" | "rprivate" => Propagation::Rprivate,
-        "private" => Propagation::Private,
-        "rshared" => Propagation::Rshared,
-        "shared" => Propagation::Shared,
-        "rslave" => Propagation::Rslave,
-        "slave" => Propagation::Slave,
-        other => return Err(invalid(format!("invalid MountPropagation: \"{other}\""))),
-    })
 }
 
 /// Validates an `/etc/hosts` entry. Docker silently drops invalid ones.

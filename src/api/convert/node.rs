@@ -100,11 +100,8 @@ fn plugins() -> Vec<json::PluginDescription> {
 /// # Errors
 /// 400 for an unknown role.
 pub(crate) fn role(name: &str) -> Result<Role, ApiError> {
-    match name.to_ascii_lowercase().as_str() {
-        "worker" => Ok(Role::Worker),
-        "manager" => Ok(Role::Manager),
-        _ => Err(ApiError::new(400, format!("invalid Role: {name:?}"))),
-    }
+    Role::from_name(&name.to_ascii_lowercase())
+        .ok_or_else(|| ApiError::invalid(format!("invalid Role: {name:?}")))
 }
 
 /// Parses an availability. An empty string means active.
@@ -112,12 +109,8 @@ pub(crate) fn role(name: &str) -> Result<Role, ApiError> {
 /// # Errors
 /// 400 for an unknown availability.
 pub(crate) fn availability(name: &str) -> Result<Availability, ApiError> {
-    match name.to_ascii_lowercase().as_str() {
-        "" | "active" => Ok(Availability::Active),
-        "pause" => Ok(Availability::Pause),
-        "drain" => Ok(Availability::Drain),
-        _ => Err(ApiError::new(400, format!("invalid Availability: {name:?}"))),
-    }
+    Availability::from_field(&name.to_ascii_lowercase())
+        .ok_or_else(|| ApiError::invalid(format!("invalid Availability: {name:?}")))
 }
 
 /// Converts a user-defined (generic) resource.

@@ -171,18 +171,9 @@ fn update_config(config: &UpdateConfig) -> json::UpdateConfig {
     json::UpdateConfig {
         parallelism: config.parallelism,
         max_failure_ratio: f64::from(config.max_failure_ppm) / 1e6,
-        order: match config.order {
-            UpdateOrder::StopFirst => "stop-first",
-            UpdateOrder::StartFirst => "start-first",
-        }
-        .to_owned(),
+        order: config.order.to_string(),
         delay: nanos(config.delay),
-        failure_action: match config.on_failure {
-            FailureAction::Pause => "pause",
-            FailureAction::Continue => "continue",
-            FailureAction::Rollback => "rollback",
-        }
-        .to_owned(),
+        failure_action: config.on_failure.to_string(),
         monitor: Some(nanos(config.monitor)),
     }
 }
@@ -198,11 +189,7 @@ fn update_status(status: &UpdateStatus) -> json::UpdateStatus {
 
 fn endpoint(spec: &ServiceSpec) -> json::EndpointSpec {
     json::EndpointSpec {
-        mode: match spec.endpoint.mode {
-            EndpointMode::Vip => "vip",
-            EndpointMode::Dnsrr => "dnsrr",
-        }
-        .to_owned(),
+        mode: spec.endpoint.mode.to_string(),
         ports: spec.endpoint.ports.iter().map(port).collect(),
     }
 }
@@ -218,18 +205,10 @@ pub(crate) fn port(port: &Port) -> json::PortConfig {
     };
     json::PortConfig {
         name: port.name.clone(),
-        protocol: match port.protocol {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-        }
-        .to_owned(),
+        protocol: port.protocol.to_string(),
         target_port: u32::from(port.target),
         published_port: u32::from(port.published),
-        publish_mode: match port.mode {
-            PublishMode::Ingress => "ingress",
-            PublishMode::Host => "host",
-        }
-        .to_owned(),
+        publish_mode: port.mode.to_string(),
         host_ip: port.host_ip.map(|ip| ip.to_string()).unwrap_or_default(),
         interface: port.interface.clone(),
         source: source.to_owned(),

@@ -171,7 +171,7 @@ fn mode(mode: &json::ServiceMode) -> Result<Mode, ApiError> {
 
 fn update(config: &json::UpdateConfig, kind: &str) -> Result<UpdateConfig, ApiError> {
     let default = UpdateConfig::default();
-    let ratio = config.max_failure_ratio;
+    let (ratio, action) = (config.max_failure_ratio, &config.failure_action);
     if !(0.0..=1.0).contains(&ratio) {
         return Err(invalid(format!(
             "TaskSpec: {kind}-maxfailureratio cannot be less than 0 or bigger than 1"
@@ -187,31 +187,20 @@ fn update(config: &json::UpdateConfig, kind: &str) -> Result<UpdateConfig, ApiEr
     Ok(UpdateConfig {
         parallelism: config.parallelism,
         delay: parse_span(config.delay, &format!("TaskSpec: {kind}-delay"))?,
-        on_failure: match config.failure_action.as_str() {
-            "" | "pause" => FailureAction::Pause,
-            "continue" => FailureAction::Continue,
-            "rollback" if kind == "update" => FailureAction::Rollback,
-            other => {
-                return Err(invalid(format!("unrecognized {kind} failure action {other}")));
-            }
-        },
+        on_failure: FailureAction::from_field(action)
+            .filter(|it| *it != FailureAction::Rollback || kind == "update")
+            .ok_or_else(|| invalid(format!("unrecognized {kind} failure action {action}")))?,
         monitor: if monitor == Span::ZERO { default.monitor } else { monitor },
         max_failure_ppm,
-        order: match config.order.as_str() {
-            "" | "stop-first" => UpdateOrder::StopFirst,
-            "start-first" => UpdateOrder::StartFirst,
-            other => return Err(invalid(format!("unrecognized {kind} order {other}"))),
-        },
+        order: UpdateOrder::from_field(&config.order)
+            .ok_or_else(|| invalid(format!("unrecognized {kind} order {}", config.order)))?,
     })
 }
 
 fn endpoint(spec: json::EndpointSpec) -> Result<EndpointSpec, ApiError> {
     Ok(EndpointSpec {
-        mode: match spec.mode.as_str() {
-            "" | "vip" => EndpointMode::Vip,
-            "dnsrr" => EndpointMode::Dnsrr,
-            other => return Err(invalid(format!("invalid EndpointSpec mode: \"{other}\""))),
-        },
+        mode: EndpointMode::from_field(&spec.mode)
+            .ok_or_else(|| invalid(format!("invalid EndpointSpec mode: \"{}\"", spec.mode)))?,
         ports: spec.ports.into_iter().map(port).collect::<Result<_, _>>()?,
     })
 }
@@ -222,11 +211,8 @@ fn port(port: json::PortConfig) -> Result<Port, ApiError> {
             invalid(format!("EndpointSpec: invalid port {value}: must be at most 65535"))
         })
     };
-    let mode = match port.publish_mode.as_str() {
-        "" | "ingress" => PublishMode::Ingress,
-        "host" => PublishMode::Host,
-        other => return Err(invalid(format!("invalid publish mode value {other}"))),
-    };
+    let mode = PublishMode::from_field(&port.publish_mode)
+        .ok_or_else(|| invalid(format!("invalid publish mode value {}", port.publish_mode)))?;
     Ok(Port {
         name: port.name,
         protocol: match port.protocol.as_str() {
@@ -298,12 +284,9 @@ fn restart(policy: &task_json::RestartPolicy) -> Result<RestartPolicy, ApiError>
         input.map_or(Ok(default), |nanos| parse_span(nanos, field))
     };
     Ok(RestartPolicy {
-        condition: match policy.condition.as_str() {
-            "" | "any" => RestartCondition::Any,
-            "none" => RestartCondition::None,
-            "on-failure" => RestartCondition::OnFailure,
-            other => return Err(invalid(format!("invalid RestartCondition: \"{other}\""))),
-        },
+        condition: RestartCondition::from_field(&policy.condition).ok_or_else(|| {
+            invalid(format!("invalid RestartCondition: \"{}\"", policy.condition))
+        })?,
         delay: time(policy.delay, default.delay, "TaskSpec: restart-delay")?,
         max_attempts: policy.max_attempts.unwrap_or(default.max_attempts),
         window: time(policy.window, default.window, "TaskSpec: restart-window")?,

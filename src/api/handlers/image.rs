@@ -302,7 +302,7 @@ impl ProgressWriter<'_> {
             error_detail: Some(ErrorDetail {
                 code: 0,
                 message: error.message.clone(),
-                skep_code: error.code.name().to_owned(),
+                skep_code: error.code.as_str().to_owned(),
             }),
             error: error.message.clone(),
             ..ProgressMessage::default()

@@ -336,12 +336,8 @@ fn pools(body: &json::InitRequest) -> Result<(Vec<Subnet>, Option<u8>), ApiError
 }
 
 fn availability(text: &str) -> Result<Availability, ApiError> {
-    Ok(match text {
-        "" | "active" => Availability::Active,
-        "pause" => Availability::Pause,
-        "drain" => Availability::Drain,
-        other => return Err(ApiError::new(400, format!("invalid availability {other:?}"))),
-    })
+    Availability::from_field(text)
+        .ok_or_else(|| ApiError::invalid(format!("invalid availability {text:?}")))
 }
 
 /// `POST /swarm/leave`.

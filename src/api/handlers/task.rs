@@ -31,7 +31,7 @@ pub(super) fn list(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiErro
         node::lookup(&view, name_or_id).map(|node| node.id)
     })?;
     for state in filters.values("desired-state") {
-        if !STATES.iter().any(|known| known.as_str() == state.to_ascii_lowercase()) {
+        if TaskState::from_name(&state.to_ascii_lowercase()).is_none() {
             return Err(ApiError::invalid(format!("invalid filter 'desired-state=[{state}]'")));
         }
     }
@@ -75,23 +75,6 @@ fn shut_down_replaced(mut view: Arc<View>) -> Arc<View> {
     }
     view
 }
-
-const STATES: [TaskState; 14] = [
-    TaskState::New,
-    TaskState::Pending,
-    TaskState::Assigned,
-    TaskState::Accepted,
-    TaskState::Preparing,
-    TaskState::Ready,
-    TaskState::Starting,
-    TaskState::Running,
-    TaskState::Complete,
-    TaskState::Shutdown,
-    TaskState::Failed,
-    TaskState::Rejected,
-    TaskState::Remove,
-    TaskState::Orphaned,
-];
 
 /// Resolves a filter's values to IDs.
 fn resolve_ids<T>(

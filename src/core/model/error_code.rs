@@ -7,53 +7,38 @@
 /// The response header with the name of the code.
 pub const HEADER: &str = "X-Skep-Error-Code";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorCode {
-    /// The swarm has no leader. The request has changed nothing, so it may be repeated.
-    NoLeader,
-    /// The request needs a manager, and this node is a worker.
-    NotManager,
-    NotInSwarm,
-    AlreadyInSwarm,
-    /// The manager needs its unlock key.
-    Locked,
-    /// The node leaves the swarm only with `force`.
-    NeedsForce,
-    /// The host has several addresses that it could advertise.
-    AmbiguousAddress,
-    /// The update is based on a stale version.
-    OutOfSequence,
-    AlreadyExists,
-    /// The node does not know the route or the call, as in an older release.
-    UnknownRoute,
-    /// The container exists, but the path in it does not.
-    FileNotFound,
-    /// The image was loaded, and no registry has it.
-    LoadedImage,
-    PullDenied,
-    /// The registry has responded with 429.
-    RateLimited,
-    /// Any other error, including one with a code of a later release.
-    Other,
+crate::named_enum! {
+    /// The names are part of the API.
+    ErrorCode {
+        /// The swarm has no leader. The request has changed nothing, so it may be repeated.
+        NoLeader = "no-leader",
+        /// The request needs a manager, and this node is a worker.
+        NotManager = "not-manager",
+        NotInSwarm = "not-in-swarm",
+        AlreadyInSwarm = "already-in-swarm",
+        /// The manager needs its unlock key.
+        Locked = "locked",
+        /// The node leaves the swarm only with `force`.
+        NeedsForce = "needs-force",
+        /// The host has several addresses that it could advertise.
+        AmbiguousAddress = "ambiguous-address",
+        /// The update is based on a stale version.
+        OutOfSequence = "out-of-sequence",
+        AlreadyExists = "already-exists",
+        /// The node does not know the route or the call, as in an older release.
+        UnknownRoute = "unknown-route",
+        /// The container exists, but the path in it does not.
+        FileNotFound = "file-not-found",
+        /// The image was loaded, and no registry has it.
+        LoadedImage = "loaded-image",
+        PullDenied = "pull-denied",
+        /// The registry has responded with 429.
+        RateLimited = "rate-limited",
+        /// Any other error, including one with a code of a later release.
+        #[default]
+        Other = "other",
+    }
 }
-
-/// The names are part of the API.
-const NAMES: [(ErrorCode, &str); 14] = [
-    (ErrorCode::NoLeader, "no-leader"),
-    (ErrorCode::NotManager, "not-manager"),
-    (ErrorCode::NotInSwarm, "not-in-swarm"),
-    (ErrorCode::AlreadyInSwarm, "already-in-swarm"),
-    (ErrorCode::Locked, "locked"),
-    (ErrorCode::NeedsForce, "needs-force"),
-    (ErrorCode::AmbiguousAddress, "ambiguous-address"),
-    (ErrorCode::OutOfSequence, "out-of-sequence"),
-    (ErrorCode::AlreadyExists, "already-exists"),
-    (ErrorCode::UnknownRoute, "unknown-route"),
-    (ErrorCode::FileNotFound, "file-not-found"),
-    (ErrorCode::LoadedImage, "loaded-image"),
-    (ErrorCode::PullDenied, "pull-denied"),
-    (ErrorCode::RateLimited, "rate-limited"),
-];
 
 /// Fragments of the messages of releases up to 0.7.0. The first match wins.
 const RELEASED_TEXTS: [(ErrorCode, &str); 16] = [
@@ -76,19 +61,13 @@ const RELEASED_TEXTS: [(ErrorCode, &str); 16] = [
 ];
 
 impl ErrorCode {
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        NAMES.iter().find(|it| it.0 == self).map_or("other", |it| it.1)
-    }
-
     /// The code of a daemon's error. The message counts only if the daemon has sent no name.
     #[must_use]
     pub fn decode(name: &str, message: &str) -> Self {
-        let found = match name {
-            "" => RELEASED_TEXTS.iter().find(|it| message.contains(it.1)),
-            name => NAMES.iter().find(|it| it.1 == name),
-        };
-        found.map_or(Self::Other, |it| it.0)
+        if !name.is_empty() {
+            return Self::from_name(name).unwrap_or_default();
+        }
+        RELEASED_TEXTS.iter().find(|it| message.contains(it.1)).map_or(Self::Other, |it| it.0)
     }
 
     #[must_use]
@@ -132,8 +111,8 @@ mod tests {
         let table = include_str!("../../../tests/data/released-errors.tsv");
         let rows: Vec<_> = table.lines().map(|line| line.split_once('\t').unwrap()).collect();
         for (name, message) in &rows {
-            assert_eq!(ErrorCode::decode("", message).name(), *name, "{message}");
-            assert_eq!(ErrorCode::decode(name, "a new wording").name(), *name);
+            assert_eq!(ErrorCode::decode("", message).as_str(), *name, "{message}");
+            assert_eq!(ErrorCode::decode(name, "a new wording").as_str(), *name);
             assert_eq!(ErrorCode::decode("other", message), ErrorCode::Other);
             assert_eq!(ErrorCode::decode("a-later-code", message), ErrorCode::Other);
         }

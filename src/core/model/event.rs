@@ -6,33 +6,18 @@
 use super::service::Labels;
 use super::task::Task;
 
-/// The type of the object that an event is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Config,
-    Container,
-    Image,
-    Network,
-    Node,
-    Secret,
-    Service,
-    Volume,
-}
-
-impl Kind {
-    /// The name in the Engine API.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Config => "config",
-            Self::Container => "container",
-            Self::Image => "image",
-            Self::Network => "network",
-            Self::Node => "node",
-            Self::Secret => "secret",
-            Self::Service => "service",
-            Self::Volume => "volume",
-        }
+crate::named_enum! {
+    /// The type of the object that an event is about.
+    Kind {
+        Config = "config",
+        #[default]
+        Container = "container",
+        Image = "image",
+        Network = "network",
+        Node = "node",
+        Secret = "secret",
+        Service = "service",
+        Volume = "volume",
     }
 }
 

@@ -84,52 +84,27 @@ pub struct NodeSpec {
     pub name: String,
 }
 
-/// Manager or worker.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
-    /// Runs tasks.
-    #[default]
-    Worker,
-    /// Holds the cluster's state, too.
-    Manager,
-}
-
-impl Role {
-    /// The name in the Engine API.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Worker => "worker",
-            Self::Manager => "manager",
-        }
-    }
-}
-
-/// Whether tasks may run on a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Availability {
-    /// Accepts new tasks.
-    #[default]
-    Active,
-    /// Keeps its running tasks but accepts no new ones.
-    Pause,
-    /// Its tasks are moved to other nodes.
-    Drain,
-}
-
-impl Availability {
-    /// The name in the Engine API.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Active => "active",
-            Self::Pause => "pause",
-            Self::Drain => "drain",
-        }
-    }
-}
-
 crate::named_enum! {
+    /// Manager or worker.
+    Role {
+        /// Runs tasks.
+        #[default]
+        Worker = "worker",
+        /// Holds the cluster's state, too.
+        Manager = "manager",
+    }
+
+    /// Whether tasks may run on a node.
+    Availability {
+        /// Accepts new tasks.
+        #[default]
+        Active = "active",
+        /// Keeps its running tasks but accepts no new ones.
+        Pause = "pause",
+        /// Its tasks are moved to other nodes.
+        Drain = "drain",
+    }
+
     /// A node's liveness. Kept in the leader's memory and never written to the log.
     NodeState {
         /// No contact since this manager became leader.

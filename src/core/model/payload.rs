@@ -36,13 +36,15 @@ pub fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// Selects secrets or configs where both are handled alike. `Display` gives the lowercase noun.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PayloadKind {
-    /// A [`Secret`].
-    Secret,
-    /// A [`Config`].
-    Config,
+crate::named_enum! {
+    /// Selects secrets or configs where both are handled alike. `Display` gives the lowercase noun.
+    PayloadKind {
+        /// A [`Secret`].
+        #[default]
+        Secret = "secret",
+        /// A [`Config`].
+        Config = "config",
+    }
 }
 
 impl PayloadKind {
@@ -73,15 +75,6 @@ impl PayloadKind {
             return Ok(());
         }
         self.check_size(data.len())
-    }
-}
-
-impl fmt::Display for PayloadKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Secret => "secret",
-            Self::Config => "config",
-        })
     }
 }
 

@@ -287,16 +287,8 @@ fn bind_mount(
     propagation: Propagation,
     non_recursive: bool,
 ) -> BindMount {
-    let name = match propagation {
-        Propagation::Rprivate => "rprivate",
-        Propagation::Private => "private",
-        Propagation::Rshared => "rshared",
-        Propagation::Shared => "shared",
-        Propagation::Rslave => "rslave",
-        Propagation::Slave => "slave",
-    };
     let bind = if non_recursive { "bind" } else { "rbind" };
-    let options = vec![bind.to_owned(), name.to_owned(), access.to_owned()];
+    let options = vec![bind.to_owned(), propagation.to_string(), access.to_owned()];
     BindMount {
         target,
         kind: "bind",

@@ -47,6 +47,12 @@ macro_rules! named_enum {
             pub fn from_name(name: &str) -> Option<Self> {
                 [$(Self::$variant),*].into_iter().find(|it| it.as_str() == name)
             }
+
+            /// Parses a field of a request, in which an empty name selects the default variant.
+            #[must_use]
+            pub fn from_field(name: &str) -> Option<Self> {
+                if name.is_empty() { Some(Self::default()) } else { Self::from_name(name) }
+            }
         }
 
         const _: () = {

@@ -433,22 +433,23 @@ pub enum MountKind {
     },
 }
 
-/// Propagation of mounts below a bind mount.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Propagation {
-    /// Docker's default.
-    #[default]
-    Rprivate,
-    /// Not recursive.
-    Private,
-    /// Both ways, recursive.
-    Rshared,
-    /// Both ways.
-    Shared,
-    /// From the node, recursive.
-    Rslave,
-    /// From the node.
-    Slave,
+crate::named_enum! {
+    /// Propagation of mounts below a bind mount.
+    Propagation {
+        /// Docker's default.
+        #[default]
+        Rprivate = "rprivate",
+        /// Not recursive.
+        Private = "private",
+        /// Both ways, recursive.
+        Rshared = "rshared",
+        /// Both ways.
+        Shared = "shared",
+        /// From the node, recursive.
+        Rslave = "rslave",
+        /// From the node.
+        Slave = "slave",
+    }
 }
 
 /// Limits and reservations of a task.
@@ -496,16 +497,17 @@ impl Default for RestartPolicy {
     }
 }
 
-/// Which task exits cause a restart.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RestartCondition {
-    /// Never.
-    None,
-    /// Only when it failed.
-    OnFailure,
-    /// Always.
-    #[default]
-    Any,
+crate::named_enum! {
+    /// Which task exits cause a restart.
+    RestartCondition {
+        /// Never.
+        None = "none",
+        /// Only when it failed.
+        OnFailure = "on-failure",
+        /// Always.
+        #[default]
+        Any = "any",
+    }
 }
 
 /// Where tasks may run.
@@ -549,12 +551,13 @@ pub struct EndpointSpec {
     pub ports: Vec<Port>,
 }
 
-/// How a service name resolves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EndpointMode {
-    /// To one virtual IP address.
-    #[default]
-    Vip,
-    /// To the tasks' addresses (DNS round robin).
-    Dnsrr,
+crate::named_enum! {
+    /// How a service name resolves.
+    EndpointMode {
+        /// To one virtual IP address.
+        #[default]
+        Vip = "vip",
+        /// To the tasks' addresses (DNS round robin).
+        Dnsrr = "dnsrr",
+    }
 }

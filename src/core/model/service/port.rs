@@ -56,22 +56,20 @@ impl Port {
     }
 }
 
-/// Transport protocol of a port.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub enum Protocol {
-    #[default]
-    Tcp,
-    Udp,
-}
+crate::named_enum! {
+    /// Transport protocol of a port.
+    Protocol {
+        #[default]
+        Tcp = "tcp",
+        Udp = "udp",
+    }
 
-/// Where a port is published.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum PublishMode {
-    /// On every node.
-    #[default]
-    Ingress,
-    /// On the node where the task runs.
-    Host,
+    /// Where a port is published.
+    PublishMode {
+        /// On every node.
+        #[default]
+        Ingress = "ingress",
+        /// On the node where the task runs.
+        Host = "host",
+    }
 }

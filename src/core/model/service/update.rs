@@ -32,24 +32,26 @@ impl Default for UpdateConfig {
     }
 }
 
-/// What a failed update does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FailureAction {
-    /// Stops and waits for the user.
-    Pause,
-    /// Continues the update.
-    Continue,
-    /// Rolls back to the previous spec.
-    Rollback,
-}
+crate::named_enum! {
+    /// What a failed update does.
+    FailureAction {
+        /// Stops and waits for the user.
+        #[default]
+        Pause = "pause",
+        /// Continues the update.
+        Continue = "continue",
+        /// Rolls back to the previous spec.
+        Rollback = "rollback",
+    }
 
-/// Which of the old and the new task goes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum UpdateOrder {
-    /// The old one stops before the new one starts.
-    StopFirst,
-    /// The new one runs before the old one stops.
-    StartFirst,
+    /// Which of the old and the new task goes first.
+    UpdateOrder {
+        /// The old one stops before the new one starts.
+        #[default]
+        StopFirst = "stop-first",
+        /// The new one runs before the old one stops.
+        StartFirst = "start-first",
+    }
 }
 
 /// Progress of an update.

@@ -194,10 +194,7 @@ impl ListenKey {
 impl fmt::Display for ListenKey {
     /// `80/tcp`, `127.0.0.1:80/tcp`, `[::1]:80/tcp`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let protocol = match self.protocol {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-        };
+        let protocol = self.protocol;
         match self.ip {
             None => write!(f, "{}/{protocol}", self.port),
             Some(ip) => write!(f, "{}/{protocol}", SocketAddr::new(ip, self.port)),
