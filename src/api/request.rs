@@ -153,11 +153,7 @@ pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiErr
     Ok(value)
 }
 
-impl std::fmt::Debug for ApiRequest<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ApiRequest({} {})", self.method, self.path)
-    }
-}
+impl_debug!(ApiRequest<'_> { method, path, .. });
 
 #[cfg(test)]
 mod tests {

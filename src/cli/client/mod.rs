@@ -106,15 +106,7 @@ pub struct Response {
     request: String,
 }
 
-impl fmt::Debug for Payload<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::None => "None",
-            Self::Json(_) => "Json",
-            Self::Tar { .. } => "Tar",
-        })
-    }
-}
+impl_debug!(Payload<'_> { .. });
 
 impl Client {
     /// For a host in Docker's form, `unix:///run/skep/skep.sock` or `ssh://pi@node`.

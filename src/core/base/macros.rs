@@ -42,9 +42,14 @@ macro_rules! log_chain {
     }};
 }
 
-/// Like [`log_err!`], but also logs the causes of the error.
+/// Like [`log_err!`], but also logs the causes of the error. The message is optional.
 #[macro_export]
 macro_rules! log_err_chain {
+    ($level:ident, $result:expr) => {
+        if let Err(error) = $result {
+            ::log::$level!("{}", $crate::base::error_chain::format(&error));
+        }
+    };
     ($level:ident, $result:expr, $($message:tt)+) => {
         if let Err(error) = $result {
             $crate::log_chain!($level, error, $($message)+);

@@ -99,25 +99,22 @@ impl ProxyClient {
         if let Some(err) = omitted {
             log::error!("the proxy cannot serve all published ports: {err}");
         }
-        if self.requests.send(ProxyRequest::Table { generation, table }).is_err() {
-            log::error!("the proxy client thread has exited");
-        }
+        let sent = self.requests.send(ProxyRequest::Table { generation, table });
+        log_unsent!(error, sent, "the proxy client thread has exited");
     }
 
     /// Sets the credentials that the proxy uses with other nodes' proxies.
     pub(crate) fn set_identity(&self, identity: Identity) {
-        if self.requests.send(ProxyRequest::Identity(identity)).is_err() {
-            log::error!("the proxy client thread has exited");
-        }
+        let sent = self.requests.send(ProxyRequest::Identity(identity));
+        log_unsent!(error, sent, "the proxy client thread has exited");
     }
 
     /// Returns a function to call when the host's addresses may have changed.
     pub(crate) fn address_notifier(&self) -> impl Fn() + Send + use<> {
         let requests = self.requests.clone();
         move || {
-            if requests.send(ProxyRequest::AddressesChanged).is_err() {
-                log::debug!("an address changed after the proxy client thread stopped");
-            }
+            let sent = requests.send(ProxyRequest::AddressesChanged);
+            log_unsent!(debug, sent, "an address changed after the proxy client thread stopped");
         }
     }
 
@@ -295,9 +292,8 @@ impl ProxyClientThread {
             Builder::new().name("plane-watch".to_owned()).stack_size(64 << 10).spawn(move || {
                 let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
                 while let Err(nix::errno::Errno::EINTR) = poll(&mut fds, PollTimeout::NONE) {}
-                if requests.send(ProxyRequest::Exited(pid)).is_err() {
-                    log::debug!("the proxy exited after the proxy client thread stopped");
-                }
+                let sent = requests.send(ProxyRequest::Exited(pid));
+                log_unsent!(debug, sent, "the proxy exited after the proxy client thread stopped");
             })
         });
         match spawned {

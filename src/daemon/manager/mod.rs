@@ -135,10 +135,7 @@ impl Files {
                 }
             }
             StorageJob::DeleteLog => {
-                if let Err(err) = self.host.clear_raft_log() {
-                    // Not fatal: the log is also cleared before the next one is created.
-                    log::warn!("{}", error_chain::format(&err));
-                }
+                log_err_chain!(warn, self.host.clear_raft_log());
                 let result = self.vault.disable_after_demotion();
                 log_err_chain!(error, result, "cannot store this node's keys unlocked");
                 (StorageResult::LogDeleted, None)

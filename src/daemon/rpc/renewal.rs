@@ -78,9 +78,8 @@ pub(super) async fn renew(shared: Arc<Shared>) {
 pub(super) async fn persist_credentials(shared: Arc<Shared>) {
     let _guard = shared.writing.lock().await;
     let (vault, to_store) = (shared.vault.clone(), shared.credentials.lock().clone());
-    if let Err(err) = smol::unblock(move || vault.persist_credentials(&to_store)).await {
-        log_chain!(error, err, "cannot persist the swarm's root certificates");
-    }
+    let stored = smol::unblock(move || vault.persist_credentials(&to_store)).await;
+    log_err_chain!(error, stored, "cannot persist the swarm's root certificates");
 }
 
 /// Renews the certificate and returns whether that succeeded. Failures are logged; retrying is up

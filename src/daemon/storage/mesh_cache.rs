@@ -69,9 +69,7 @@ impl MeshCache {
     }
 
     pub(crate) fn remove(&self) {
-        if let Err(err) = state_file::remove(&self.path) {
-            log::warn!("{}", error_chain::format(&err));
-        }
+        log_err_chain!(warn, state_file::remove(&self.path));
     }
 }
 

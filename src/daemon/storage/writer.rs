@@ -24,11 +24,7 @@ struct Pending {
     write: Write,
 }
 
-impl std::fmt::Debug for Pending {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.file)
-    }
-}
+impl_debug!(Pending { file, .. });
 
 /// The background writer. Clones share their state.
 #[derive(Clone, Debug)]

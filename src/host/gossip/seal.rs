@@ -51,11 +51,7 @@ impl Key {
     }
 }
 
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({})", self.number)
-    }
-}
+impl_debug!(Key { number, .. });
 
 /// The keys in use: both decrypt, one encrypts.
 ///

@@ -138,9 +138,7 @@ impl ImageStore {
         for clean in
             [Inner::keep_unfinished_pulls, Inner::collect_orphans, Inner::remove_replaced_layers]
         {
-            if let Err(e) = clean(&inner) {
-                warn!("{}", error_chain::format(&e));
-            }
+            log_err_chain!(warn, clean(&inner));
         }
         Ok(Self { inner })
     }

@@ -148,9 +148,7 @@ fn teardown_network(data_root: &Path) {
         exec_root: data_root.join("node"),
         allow_transit: false,
     };
-    if let Err(err) = Net::open(config).and_then(|net| net.teardown_all()) {
-        log::warn!("{}", error_chain::format(&err));
-    }
+    log_err_chain!(warn, Net::open(config).and_then(|net| net.teardown_all()));
 }
 
 fn remove_entries(root: &Path, names: &[&str]) -> Result<(), UninstallError> {

@@ -157,9 +157,7 @@ pub fn upgrade(
         Ok(versions) => versions,
         Err(error) => {
             // Free the disk space, but return the original error.
-            if let Err(cleanup_error) = remove(&staged) {
-                log::warn!("{}", error_chain::format(&cleanup_error));
-            }
+            log_err_chain!(warn, remove(&staged));
             return Err(error);
         }
     };
@@ -200,9 +198,7 @@ pub(crate) fn clean_up_interrupted() {
         sync_parent_dir(&program).map_err(failed("sync the directory of", &program))?;
         remove(Path::new(MARKER_PATH))
     });
-    if let Err(cleanup_error) = removed {
-        log::warn!("{}", error_chain::format(&cleanup_error));
-    }
+    log_err_chain!(warn, removed);
 }
 
 /// Guard that locks [`MARKER_PATH`] and removes it on drop.
@@ -224,9 +220,7 @@ impl UpgradeMarker {
 
 impl Drop for UpgradeMarker {
     fn drop(&mut self) {
-        if let Err(cleanup_error) = remove(Path::new(MARKER_PATH)) {
-            log::warn!("{}", error_chain::format(&cleanup_error));
-        }
+        log_err_chain!(warn, remove(Path::new(MARKER_PATH)));
     }
 }
 

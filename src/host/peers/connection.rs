@@ -389,8 +389,4 @@ impl std::fmt::Debug for Sender {
     }
 }
 
-impl std::fmt::Debug for Receiver {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Receiver").field("expects", &self.phase).finish_non_exhaustive()
-    }
-}
+impl_debug!(Receiver { phase, .. });

@@ -229,9 +229,7 @@ impl WatchLoop {
                     return PollOutcome::Keep;
                 }
                 // If this fails, the shim exits once it has no connections.
-                if let Err(err) = client.send(Request::Bye) {
-                    log::debug!("{}", err.full_text());
-                }
+                log_err_chain!(debug, client.send(Request::Bye));
                 PollOutcome::Drop
             }
             Ok(Received::Reply(_) | Received::TimedOut) => PollOutcome::Keep,
@@ -279,9 +277,8 @@ impl WatchLoop {
         let events = self.events.clone();
         let stop = move || {
             orphan.stop();
-            if events.send_blocking(ExitEvent { task, exit: ExitRecord::lost() }).is_err() {
-                log::debug!("task {task} exited after the daemon stopped");
-            }
+            let sent = events.send_blocking(ExitEvent { task, exit: ExitRecord::lost() });
+            log_unsent!(debug, sent, "task {task} exited after the daemon stopped");
         };
         match std::thread::Builder::new().name("orphan".to_owned()).spawn(stop) {
             Ok(_) => ReconnectOutcome::Finished,
@@ -294,9 +291,8 @@ impl WatchLoop {
 
     fn report_exit(&self, task: TaskId, exit: ExitRecord) {
         // Fails only if the receiver was dropped.
-        if self.events.send_blocking(ExitEvent { task, exit }).is_err() {
-            log::debug!("no receiver for the exit of task {task}");
-        }
+        let sent = self.events.send_blocking(ExitEvent { task, exit });
+        log_unsent!(debug, sent, "no receiver for the exit of task {task}");
     }
 }
 

@@ -65,9 +65,7 @@ impl SealedCopies {
                 }
                 Some(_) | None => {
                     log::warn!("removing the unreadable sealed copy {}", path.display());
-                    if let Err(err) = state_file::remove(&path) {
-                        log::warn!("{}", error_chain::format(&err));
-                    }
+                    log_err_chain!(warn, state_file::remove(&path));
                 }
             }
         }

@@ -194,11 +194,4 @@ fn encrypt_step<D>(
     }
 }
 
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Client(_) => "Client",
-            Self::Server(_) => "Server",
-        })
-    }
-}
+impl_debug!(Tls);

@@ -59,9 +59,7 @@ pub fn confirm(
     availability: Availability,
     result: &Result<Reply, CommandError>,
 ) -> Result<Option<Command>, Refusal> {
-    if let Err(err) = result {
-        return Err(Refusal::Busy(err.to_string()));
-    }
+    result.as_ref().map_err(|err| Refusal::Busy(err.to_string()))?;
     // The node is missing if an earlier attempt added it, the response was lost, and a user has
     // removed it since.
     let node = store.node(id).ok_or(Refusal::Removed)?;

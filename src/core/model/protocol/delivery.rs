@@ -38,11 +38,7 @@ pub struct Content {
     pub templating: bool,
 }
 
-impl fmt::Debug for Content {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Content(..)")
-    }
-}
+impl_debug!(Content { .. });
 
 /// A set of secrets, configs and credentials.
 pub type Contents = BTreeMap<Key, Content>;

@@ -87,9 +87,7 @@ impl ActionRunner {
                 recovered.unrecorded.insert(id);
             }
         }
-        if let Err(err) = records::repair_fence(&self.data, recovered.fence) {
-            log::warn!("{}", error_chain::format(&err));
-        }
+        log_err_chain!(warn, records::repair_fence(&self.data, recovered.fence));
         for task in current_tasks(&recovered.tasks) {
             // A task whose record was rebuilt has only the reference of its spec.
             let image = images.get(&task.id).unwrap_or(&task.spec.container.image);

@@ -80,9 +80,8 @@ pub(super) async fn serve(
             shared.images.offers.add(shared.clock.mono(), reader, request.image);
         }
         let failed = |reason| ExecMessage::Failed(ExecFailure::Invalid(reason));
-        if send_tx.send(result.map_or_else(failed, |()| ExecMessage::Exited(0))).await.is_err() {
-            log::trace!("node {reader} has stopped reading a blob");
-        }
+        let sent = send_tx.send(result.map_or_else(failed, |()| ExecMessage::Exited(0))).await;
+        log_unsent!(trace, sent, "node {reader} has stopped reading a blob");
         send_tx.close();
         std::future::pending().await
     };

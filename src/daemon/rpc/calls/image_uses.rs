@@ -35,9 +35,8 @@ impl RpcClient {
             } else {
                 request(&shared, images).await
             };
-            if reply_tx.try_send(uses).is_err() {
-                log::debug!("the response about images in use came too late");
-            }
+            let sent = reply_tx.try_send(uses);
+            log_unsent!(debug, sent, "the response about images in use came too late");
         });
         response.recv_timeout(TIMEOUT).map_err(|_timeout| "the request timed out".to_owned())?
     }

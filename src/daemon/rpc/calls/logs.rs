@@ -119,9 +119,8 @@ async fn fetch(
         }
     };
     let last = outcome.await;
-    if messages.send(last).await.is_err() {
-        log::debug!("the reader of the logs of node {node} has disconnected");
-    }
+    let sent = messages.send(last).await;
+    log_unsent!(debug, sent, "the reader of the logs of node {node} has disconnected");
 }
 
 async fn relay(

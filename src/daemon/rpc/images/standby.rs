@@ -71,9 +71,8 @@ impl Standby {
 
     /// Schedules a check.
     pub(in crate::daemon::rpc) fn notify(&self) {
-        if self.changes.0.try_send(()).is_err() {
-            log::trace!("a check of the standby images is already scheduled");
-        }
+        let sent = self.changes.0.try_send(());
+        log_unsent!(trace, sent, "a check of the standby images is already scheduled");
     }
 
     /// Whether the leader has requested a prefetch of this image, which lets the node read it.

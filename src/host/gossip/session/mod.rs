@@ -338,14 +338,7 @@ impl SessionLayer {
     }
 }
 
-impl std::fmt::Debug for SessionLayer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SessionLayer")
-            .field("keys", &self.keys)
-            .field("sent", &self.next_counter)
-            .finish()
-    }
-}
+impl_debug!(SessionLayer { keys, next_counter, .. });
 
 #[cfg(test)]
 mod tests;

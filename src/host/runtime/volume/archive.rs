@@ -170,9 +170,7 @@ impl Runtime {
         self.check_import(name, may_replace)?;
         let staging = self.volumes.trash_path();
         let imported = self.import_through(&staging, name, source, may_replace);
-        if let Err(err) = remove_tree(&staging) {
-            log::error!("{}", err.full_text());
-        }
+        log_err_chain!(error, remove_tree(&staging));
         imported
     }
 

@@ -107,18 +107,14 @@ impl Volumes {
     pub(crate) fn forget_claims(&self, directory: &Path) {
         self.replace_record(Record::default(), None);
         self.drop_indexes(&|_| false);
-        if let Err(err) = state_file::remove(&directory.join(CLAIMS_FILE)) {
-            log::warn!("{}", error_chain::format(&err));
-        }
+        log_err_chain!(warn, state_file::remove(&directory.join(CLAIMS_FILE)));
     }
 
     fn replace_record(&self, record: Record, persisted: Option<(PathBuf, Record)>) {
         self.claims.are_confirmed.store(false, Ordering::SeqCst);
         *self.claims.persisted.lock() = persisted;
         *self.claims.current.lock() = record;
-        if let Err(err) = self.reindex_all() {
-            log::error!("{}", err.full_text());
-        }
+        log_err_chain!(error, self.reindex_all());
     }
 
     /// Replaces the claims in memory. Returns whether [`Self::persist_claims`] has work to do.
@@ -280,9 +276,7 @@ impl Volumes {
     pub(super) fn restamp_imported(&self, name: &str) {
         self.record_removal(name);
         self.record_claim_replaced(name);
-        if let Err(err) = self.write_stamp(&self.root.join(name), new_stamp()) {
-            log::warn!("{}", err.full_text());
-        }
+        log_err_chain!(warn, self.write_stamp(&self.root.join(name), new_stamp()));
         self.reindex(name);
         self.index.notify_urgent();
     }

@@ -67,9 +67,7 @@ impl Volumes {
             .and_then(|()| fs::rename(&staging, &filled).context("fill the volume", &volume_dir));
         if let Err(err) = copied {
             // Perhaps the disk is full.
-            if let Err(err) = remove_tree(&staging) {
-                log::error!("{}", err.full_text());
-            }
+            log_err_chain!(error, remove_tree(&staging));
             return Err(err);
         }
         move_into_data(&volume_dir)?;

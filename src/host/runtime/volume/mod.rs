@@ -409,9 +409,7 @@ impl Volumes {
         if staging.exists() {
             // Left by a failed attempt. After the rename, a failure to delete it is harmless.
             let trash = self.move_to_trash(&staging)?;
-            if let Err(err) = remove_tree(&trash) {
-                log::error!("{}", err.full_text());
-            }
+            log_err_chain!(error, remove_tree(&trash));
         }
         if options.is_empty() {
             create_dir(&staging.join(DATA_DIR), 0o755)?;

@@ -248,9 +248,7 @@ impl Transfers {
             }
             let Some(_turn) = self.take_idle_turn(table, &name) else { continue };
             log::info!("removing the incomplete copy of volume {name}: its move was abandoned");
-            if let Err(err) = self.remove_data(&name) {
-                log::error!("{}", err.full_text());
-            }
+            log_err_chain!(error, self.remove_data(&name));
         }
         let mut table = self.lock();
         table.has_expiry_thread = !self.unverified(&table).is_empty();
