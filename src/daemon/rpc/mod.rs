@@ -101,11 +101,11 @@ struct Shared {
     pings: Mutex<BTreeMap<NodeId, (SessionId, Time)>>,
     /// Total size of the reports queued for the event loop.
     reports: Arc<AtomicUsize>,
-    /// Number of log streams being served.
-    logs_served: AtomicUsize,
-    /// Number of attached and of detached processes running for other managers.
-    execs_served: AtomicUsize,
-    execs_detached: AtomicUsize,
+    /// Limits the log streams that are served at once.
+    logs_served: smol::lock::Semaphore,
+    /// Limit the attached and the detached processes that run for other managers.
+    execs_served: smol::lock::Semaphore,
+    execs_detached: smol::lock::Semaphore,
     /// Limits the volume queries that are served at once.
     volume_queries: smol::lock::Semaphore,
     image_use_queries: smol::lock::Semaphore,
@@ -197,9 +197,9 @@ impl Rpc {
             renews_leases_until: Mutex::default(),
             pings: Mutex::default(),
             reports: Arc::default(),
-            logs_served: AtomicUsize::new(0),
-            execs_served: AtomicUsize::new(0),
-            execs_detached: AtomicUsize::new(0),
+            logs_served: smol::lock::Semaphore::new(calls::LOGS_SERVED_MAX),
+            execs_served: smol::lock::Semaphore::new(calls::EXECS_SERVED_MAX),
+            execs_detached: smol::lock::Semaphore::new(calls::EXECS_DETACHED_MAX),
             volume_queries: smol::lock::Semaphore::new(calls::VOLUME_QUERIES_MAX),
             image_use_queries: smol::lock::Semaphore::new(calls::IMAGE_USE_QUERIES_MAX),
         });
@@ -519,6 +519,16 @@ impl Shared {
         if !self.events.send(event).await {
             log::debug!("an RPC event arrived after the daemon stopped");
         }
+    }
+
+    /// Sends a request to the event loop and waits for its response. Fails if the loop drops it.
+    async fn ask<T>(
+        &self,
+        request: impl FnOnce(async_channel::Sender<T>) -> RpcEvent,
+    ) -> Result<T, async_channel::RecvError> {
+        let (responder, response) = async_channel::bounded(1);
+        self.send_event(request(responder)).await;
+        response.recv().await
     }
 
     /// Sends an event to the event loop without waiting. Returns false if that is not possible.

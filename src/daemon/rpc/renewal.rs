@@ -108,9 +108,8 @@ async fn renewed(
     let is_leader = shared.directory.lock().is_leader;
     let credentials = if is_leader {
         let csr = key.create_csr()?;
-        let (responder, response_rx) = async_channel::bounded(1);
-        shared.send_event(RpcEvent::RenewRequest { node: shared.node, csr, responder }).await;
-        let renewed = response_rx.recv().await.map_err(|_closed| RenewError::LostLeadership)??;
+        let request = |responder| RpcEvent::RenewRequest { node: shared.node, csr, responder };
+        let renewed = shared.ask(request).await.map_err(|_closed| RenewError::LostLeadership)??;
         let roots = renewed.roots.into_iter().map(Root::parse).collect::<Result<_, _>>()?;
         Credentials::new(key, renewed.certificate, roots, clock::wall())?
     } else {

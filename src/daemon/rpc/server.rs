@@ -127,9 +127,8 @@ async fn join(
 ) -> Result<(), ConnectionError> {
     let Some(mut call) = accept_as_leader(shared, accepted).await? else { return Ok(()) };
     let Message::Join(join) = call.receive_request().await? else { return Ok(()) };
-    let (responder, response_rx) = async_channel::bounded(1);
-    shared.send_event(RpcEvent::JoinRequest { join: Box::new(join), from, responder }).await;
-    call.respond(&to_message(response_rx.recv().await, Message::Joined)).await
+    let request = |responder| RpcEvent::JoinRequest { join: Box::new(join), from, responder };
+    call.respond(&to_message(shared.ask(request).await, Message::Joined)).await
 }
 
 async fn renew(
@@ -139,9 +138,8 @@ async fn renew(
 ) -> Result<(), ConnectionError> {
     let Some(mut call) = accept_as_leader(shared, accepted).await? else { return Ok(()) };
     let Message::Renew(csr) = call.receive_request().await? else { return Ok(()) };
-    let (responder, response_rx) = async_channel::bounded(1);
-    shared.send_event(RpcEvent::RenewRequest { node, csr, responder }).await;
-    call.respond(&to_message(response_rx.recv().await, Message::Renewed)).await
+    let request = |responder| RpcEvent::RenewRequest { node, csr, responder };
+    call.respond(&to_message(shared.ask(request).await, Message::Renewed)).await
 }
 
 async fn raft(
@@ -262,9 +260,8 @@ async fn forward(
         else {
             return Ok(());
         };
-        let (responder, response_rx) = async_channel::bounded(1);
-        shared.send_event(RpcEvent::ForwardRequest { from, bytes, responder }).await;
-        let Ok(bytes) = response_rx.recv().await else { return Ok(()) };
+        let request = |responder| RpcEvent::ForwardRequest { from, bytes, responder };
+        let Ok(bytes) = shared.ask(request).await else { return Ok(()) };
         connection.sender.send(&Message::Forwarded(bytes)).await?;
     }
 }

@@ -34,9 +34,7 @@ pub(super) async fn dial_manager(shared: &Shared, call: Call) -> Result<Connecti
 
 /// A node's best known `host:port`.
 pub(crate) async fn address_of(shared: &Shared, node: NodeId) -> Option<String> {
-    let (responder, response) = async_channel::bounded(1);
-    shared.send_event(RpcEvent::NodeAddress { node, responder }).await;
-    response.recv().await.ok()
+    shared.ask(|responder| RpcEvent::NodeAddress { node, responder }).await.ok()
 }
 
 /// Connects to a node at its best known address.
@@ -57,9 +55,8 @@ pub(super) async fn dial_at(
     address: &str,
     call: Call,
 ) -> Result<Connection, CodedError> {
-    let (responder, response) = async_channel::bounded(1);
-    shared.send_event(RpcEvent::RelayPaths { node, address: address.to_owned(), responder }).await;
-    let Ok(RpcPaths { direct, mut relays }) = response.recv().await else {
+    let request = |responder| RpcEvent::RelayPaths { node, address: address.to_owned(), responder };
+    let Ok(RpcPaths { direct, mut relays }) = shared.ask(request).await else {
         return Box::pin(dial_direct(shared, node, address, call)).await;
     };
     // This node and the leader are known to be up, while a dead relay would cost a timeout.

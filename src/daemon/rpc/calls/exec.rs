@@ -3,7 +3,7 @@
 //!
 //! Dropping the client's channels closes the connection, which closes the channels at the other end.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -18,42 +18,10 @@ use crate::host::peers::{AuthorizedCall, ConnectionError};
 use crate::model::protocol::peer::{Call, ExecFailure, ExecMessage, Message, Refusal};
 
 /// Maximum concurrent attached processes that this node runs for other managers.
-const SERVED_MAX: usize = 16;
+pub(crate) const SERVED_MAX: usize = 16;
 
 /// Maximum concurrent detached processes. Any beyond that count against [`SERVED_MAX`].
-const DETACHED_MAX: usize = 256;
-
-/// A permit to run one process, held by its connection and released on drop.
-struct Permit {
-    shared: Arc<Shared>,
-    /// Whether the process is detached.
-    detached: bool,
-}
-
-impl Permit {
-    fn take(shared: &Arc<Shared>, detached: bool) -> Option<Self> {
-        let permit = Self { shared: Arc::clone(shared), detached };
-        let before = permit.in_use().fetch_add(1, Ordering::AcqRel);
-        (before < if detached { DETACHED_MAX } else { SERVED_MAX }).then_some(permit)
-    }
-
-    fn in_use(&self) -> &AtomicUsize {
-        if self.detached { &self.shared.execs_detached } else { &self.shared.execs_served }
-    }
-
-    /// Exchanges this permit for a detached one, if one is available.
-    fn detach(&mut self) {
-        if let Some(permit) = Self::take(&self.shared, true).filter(|_| !self.detached) {
-            *self = permit;
-        }
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.in_use().fetch_sub(1, Ordering::AcqRel);
-    }
-}
+pub(crate) const DETACHED_MAX: usize = 256;
 
 /// Runs a process for a user of another manager.
 pub(super) async fn serve(
@@ -61,7 +29,7 @@ pub(super) async fn serve(
     accepted: AuthorizedCall,
     tasks: &Tasks,
 ) -> Result<(), ConnectionError> {
-    let Some(mut permit) = Permit::take(&shared, false) else {
+    let Some(permit) = shared.execs_served.try_acquire() else {
         let text =
             format!("this node runs {SERVED_MAX} processes for users of other nodes already");
         accepted.refuse(Refusal::Busy(text)).await;
@@ -69,15 +37,21 @@ pub(super) async fn serve(
     };
     let mut call = accepted.welcome().await?;
     let Message::ExecRequest(request) = call.receive_request().await? else { return Ok(()) };
+    let permit = Cell::new(permit);
+    // Exchanges the permit for that of a detached process, if one is available.
+    let on_detach = || {
+        if let Some(detached) = shared.execs_detached.try_acquire() {
+            permit.set(detached);
+        }
+    };
     if request.detached {
-        permit.detach();
+        on_detach();
     }
     let (client, work) = execs::channel(request);
     let runtime = Arc::clone(&shared.runtime);
     // Spawned separately, because the process may outlive the connection.
     tasks.spawn(execs::run(runtime, work));
-    let permit = RefCell::new(permit);
-    let on_detach = || permit.borrow_mut().detach();
+
     let destinations = Incoming {
         data: client.input,
         control_messages: Some(client.control),

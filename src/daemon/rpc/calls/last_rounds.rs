@@ -70,7 +70,8 @@ pub(super) async fn serve(
 }
 
 async fn ask_coordinator(shared: &Shared, node: NodeId, token: u64) -> Result<bool, Refusal> {
-    let (responder, response) = async_channel::bounded(1);
-    shared.send_event(RpcEvent::LastRounds { node, token, responder }).await;
-    response.recv().await.unwrap_or_else(|_| Err(shared.not_leader()))
+    shared
+        .ask(|responder| RpcEvent::LastRounds { node, token, responder })
+        .await
+        .unwrap_or_else(|_| Err(shared.not_leader()))
 }

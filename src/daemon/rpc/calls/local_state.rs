@@ -132,9 +132,8 @@ async fn send_state(shared: &Shared, mut connection: Connection) -> Result<(), C
     let Message::LocalStateRequest(epoch) = connection.receiver.receive().await? else {
         return Ok(());
     };
-    let (responder, response) = async_channel::bounded(1);
-    shared.send_event(RpcEvent::LocalStateRequest { epoch, responder }).await;
-    let Ok(state) = response.recv().await else { return Ok(()) };
+    let request = |responder| RpcEvent::LocalStateRequest { epoch, responder };
+    let Ok(state) = shared.ask(request).await else { return Ok(()) };
     let (runtime, node) = (Arc::clone(&shared.runtime), shared.node);
     let standby_copies = smol::unblock(move || runtime.volumes().standby_copies(node)).await;
     let encode = |state: LocalState| {

@@ -15,7 +15,7 @@ use crate::host::peers::{AuthorizedCall, Connection, ConnectionError};
 use crate::model::protocol::peer::{Call, LOG_TASKS_MAX, LogsRequest, Message, Refusal};
 
 /// Maximum concurrent log streams served. Each occupies a thread while it reads.
-const SERVED_MAX: usize = 8;
+pub(crate) const SERVED_MAX: usize = 8;
 
 /// How long one read waits for new lines.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
@@ -23,29 +23,12 @@ const READ_TIMEOUT: Duration = Duration::from_millis(200);
 /// Keepalive interval for an idle stream. Shorter than the client's idle timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A permit to serve one stream, released on drop.
-struct Permit(Arc<Shared>);
-
-impl Permit {
-    fn take(shared: &Arc<Shared>) -> Option<Self> {
-        let before = shared.logs_served.fetch_add(1, Ordering::AcqRel);
-        let permit = Self(Arc::clone(shared));
-        (before < SERVED_MAX).then_some(permit)
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.0.logs_served.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
 /// Streams logs to a manager until they end or it disconnects.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     accepted: AuthorizedCall,
 ) -> Result<(), ConnectionError> {
-    let Some(_permit) = Permit::take(&shared) else {
+    let Some(_permit) = shared.logs_served.try_acquire() else {
         let text = format!("this node reads logs for {SERVED_MAX} users already");
         accepted.refuse(Refusal::Busy(text)).await;
         return Ok(());
