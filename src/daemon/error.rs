@@ -2,6 +2,7 @@
 
 use std::sync::mpsc::SyncSender;
 
+use crate::base::error_chain;
 use crate::logic::manager::io::CommandError;
 use crate::model::error_code::CodedError;
 
@@ -100,6 +101,13 @@ pub enum RequestError {
     /// The daemon is stopping; 503.
     #[error("the daemon is stopping")]
     Stopping,
+}
+
+impl RequestError {
+    /// A failure on this host, described with all its causes.
+    pub(crate) fn host(error: impl std::error::Error) -> Self {
+        Self::Host(error_chain::format(&error))
+    }
 }
 
 /// A fatal error. It is printed with its causes once, when the daemon exits.

@@ -19,113 +19,53 @@ use crate::model::security::validity::CERTIFICATE_LIFETIME_MIN;
 use crate::model::task::Task;
 use crate::model::volume_move::Phase;
 
-/// A request and its response channel. The method in `engine` that sends it documents it.
-#[derive(Debug)]
-pub(crate) enum Request {
-    Command {
-        command: Command,
-        reply_tx: Responder<Reply>,
-    },
-    LocalTasks {
-        reply_tx: Responder<Vec<Arc<Task>>>,
-    },
-    Containers {
-        reply_tx: Responder<Containers>,
-    },
-    Status {
-        reply_tx: Responder<NodeStatus>,
-    },
-    ProxyStatus {
-        reply_tx: Responder<ProxyStatus>,
-    },
-    ProbeTargets {
-        reply_tx: Responder<ProbeTargets>,
-    },
-    MoveProgress {
-        reply_tx: Responder<Vec<(u64, Phase, Progress)>>,
-    },
-    StandbyStatus {
-        reply_tx: Responder<Vec<standby::io::Status>>,
-    },
-    Init {
-        request: InitRequest,
-        reply_tx: Responder<NodeId>,
-    },
-    Join {
-        request: JoinRequest,
-        reply_tx: Responder<Role>,
-    },
-    Restore {
-        request: Box<RestoreRequest>,
-        reply_tx: Responder<NodeId>,
-    },
-    Store {
-        reply_tx: Responder<Store>,
-    },
+/// Declares [`Request`] from rows of `Variant(fields) -> response;`. Each variant also gets the
+/// field `reply_tx`, which takes the response.
+macro_rules! requests {
+    ($($(#[$doc:meta])* $name:ident($($field:ident: $type:ty),*) -> $response:ty;)*) => {
+        /// A request and its response channel. The method in `engine` that sends it documents it.
+        #[derive(Debug)]
+        pub(crate) enum Request {
+            $($(#[$doc])* $name { $($field: $type,)* reply_tx: Responder<$response> },)*
+        }
+
+        impl Request {
+            /// Responds with an error.
+            pub(crate) fn fail(self, error: RequestError) {
+                match self {
+                    $(Self::$name { reply_tx, .. } => reply(&reply_tx, Err(error)),)*
+                }
+            }
+        }
+    };
+}
+
+requests! {
+    Command(command: Command) -> Reply;
+    LocalTasks() -> Vec<Arc<Task>>;
+    Containers() -> Containers;
+    Status() -> NodeStatus;
+    ProxyStatus() -> ProxyStatus;
+    ProbeTargets() -> ProbeTargets;
+    MoveProgress() -> Vec<(u64, Phase, Progress)>;
+    StandbyStatus() -> Vec<standby::io::Status>;
+    Init(request: InitRequest) -> NodeId;
+    Join(request: JoinRequest) -> Role;
+    Restore(request: Box<RestoreRequest>) -> NodeId;
+    Store() -> Store;
     /// This node with its tasks, unless it has a session with a leader.
-    Survivor {
-        reply_tx: Responder<ReturningNode>,
-    },
-    ViewOf {
-        store: Box<Store>,
-        reply_tx: Responder<Arc<View>>,
-    },
-    Tokens {
-        reply_tx: Responder<Tokens>,
-    },
-    ChangeTrust {
-        change: TrustChange,
-        reply_tx: Responder<Reply>,
-    },
-    UnlockKey {
-        reply_tx: Responder<Option<UnlockKey>>,
-    },
-    ChangeLock {
-        change: LockChange,
-        reply_tx: Responder<Reply>,
-    },
-    Unlock {
-        key: UnlockKey,
-        reply_tx: Responder<()>,
-    },
-    Leave {
-        force: bool,
-        reply_tx: Responder<()>,
-    },
-    HostShutdown {
-        reply_tx: Responder<()>,
-    },
+    Survivor() -> ReturningNode;
+    ViewOf(store: Box<Store>) -> Arc<View>;
+    Tokens() -> Tokens;
+    ChangeTrust(change: TrustChange) -> Reply;
+    UnlockKey() -> Option<UnlockKey>;
+    ChangeLock(change: LockChange) -> Reply;
+    Unlock(key: UnlockKey) -> ();
+    Leave(force: bool) -> ();
+    HostShutdown() -> ();
 }
 
 impl Request {
-    /// Responds with an error.
-    pub(crate) fn fail(self, error: RequestError) {
-        match self {
-            Self::Command { reply_tx, .. }
-            | Self::ChangeTrust { reply_tx, .. }
-            | Self::ChangeLock { reply_tx, .. } => reply(&reply_tx, Err(error)),
-            Self::Unlock { reply_tx, .. }
-            | Self::Leave { reply_tx, .. }
-            | Self::HostShutdown { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::LocalTasks { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::Containers { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::Status { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::ProxyStatus { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::ProbeTargets { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::Init { reply_tx, .. } | Self::Restore { reply_tx, .. } => {
-                reply(&reply_tx, Err(error))
-            }
-            Self::MoveProgress { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::StandbyStatus { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::Store { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::Survivor { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::ViewOf { reply_tx, .. } => reply(&reply_tx, Err(error)),
-            Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
-            Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::UnlockKey { reply_tx } => reply(&reply_tx, Err(error)),
-        }
-    }
-
     /// Responds with Docker's error for a node that is in no swarm.
     pub(crate) fn fail_without_swarm(self) {
         let needs_manager =

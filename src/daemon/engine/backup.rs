@@ -50,15 +50,14 @@ impl Backups<'_> {
             let message = "this manager does not have the cluster state yet; use another manager";
             return Err(RequestError::Host(message.to_owned()));
         }
-        let bytes =
-            store.snapshot().map_err(|err| RequestError::Host(error_chain::format(&err)))?;
+        let bytes = store.snapshot().map_err(RequestError::host)?;
         Ok(Snapshot { bytes, confirmed })
     }
 
     /// Encodes this manager's own store once it is current, for a manager with a full disk.
     pub(crate) fn current_store(self) -> Result<Vec<u8>, RequestError> {
         self.0.read_locally()?;
-        self.store()?.snapshot().map_err(|err| RequestError::Host(error_chain::format(&err)))
+        self.store()?.snapshot().map_err(RequestError::host)
     }
 
     /// Makes this host the only manager of the cluster in `snapshot`. Unless `force` is set, fails

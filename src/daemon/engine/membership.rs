@@ -105,10 +105,9 @@ impl Membership for Handle {
     }
 
     fn worker_addresses(&self) -> Result<NodeAddresses, RequestError> {
-        let failed = |err: &dyn std::error::Error| RequestError::Host(error_chain::format(err));
         let data = &self.shared.host.data;
-        let managers = node_files::read_managers(data).map_err(|err| failed(&err))?;
-        let identity = Identity::read(data.path()).map_err(|err| failed(&err))?;
+        let managers = node_files::read_managers(data).map_err(RequestError::host)?;
+        let identity = Identity::read(data.path()).map_err(RequestError::host)?;
         let advertise = identity.map(|it| it.advertise).unwrap_or_default();
         let mut address = advertise.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
         if address.is_empty() {

@@ -128,8 +128,8 @@ impl LocalNode for Handle {
     fn status(&self) -> Result<NodeStatus, RequestError> {
         let request = |reply_tx| Request::Status { reply_tx };
         let status = self.send_request_with_timeout(METRICS_TIMEOUT_SECS, request)?;
-        let credentials = Credentials::read_summary(self.shared.host.data.path())
-            .map_err(|err| RequestError::Host(error_chain::format(&err)))?;
+        let credentials =
+            Credentials::read_summary(self.shared.host.data.path()).map_err(RequestError::host)?;
         let certificate_expiry = credentials.map(|it| it.verified.validity.not_after);
         Ok(NodeStatus { certificate_expiry, ..status })
     }
@@ -137,8 +137,7 @@ impl LocalNode for Handle {
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {
         let timeout = Duration::from_secs(METRICS_TIMEOUT_SECS);
         let config = DataplaneConfig { timeout, ..self.shared.host.proxy_config.clone() };
-        let mut stats = Dataplane::read_stats(config)
-            .map_err(|err| RequestError::Host(error_chain::format(&err)))?;
+        let mut stats = Dataplane::read_stats(config).map_err(RequestError::host)?;
         if let Some(DataplaneStats { totals, .. }) = &mut stats {
             // The kernel may lack `nf_conntrack_netlink`. The other metrics are still of use.
             let warn = |err: &_| log::debug!("the metrics omit the direct path: {err}");

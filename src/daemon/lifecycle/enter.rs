@@ -174,7 +174,7 @@ fn create_identity(
             if let Err(err) = host.remove_swarm() {
                 log::error!("{} (the next start tries again)", error_chain::format(&err));
             }
-            Err(RequestError::Host(error_chain::format(&err)))
+            Err(RequestError::host(err))
         }
     }
 }

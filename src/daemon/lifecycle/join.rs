@@ -146,12 +146,11 @@ impl Host {
         node_identity: &Identity,
         issued: &JoinCredentials,
     ) -> Result<(), RequestError> {
-        let failed = |err: &dyn std::error::Error| RequestError::Host(error_chain::format(err));
-        self.clear_raft_log().map_err(|err| failed(&err))?;
-        node_files::write_managers(&self.data, &issued.managers).map_err(|err| failed(&err))?;
+        self.clear_raft_log().map_err(RequestError::host)?;
+        node_files::write_managers(&self.data, &issued.managers).map_err(RequestError::host)?;
         let gossip = StoredGossip { keys: issued.gossip_keys.clone(), ..StoredGossip::default() };
-        node_files::write_gossip(&self.data, &gossip).map_err(|err| failed(&err))?;
-        issued.credentials.write(self.data.path(), None).map_err(|err| failed(&err))?;
+        node_files::write_gossip(&self.data, &gossip).map_err(RequestError::host)?;
+        issued.credentials.write(self.data.path(), None).map_err(RequestError::host)?;
         self.persist_identity(node_identity)
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn restore_in_place(
     let credentials = prepare(&mut store, &survivor)?;
     host.clear_raft_log()
         .and_then(|()| write_manager(host, &store, survivor.id, &credentials, vault))
-        .map_err(|err| failed(&err))
+        .map_err(RequestError::host)
 }
 
 /// Rebuilds the store, and issues the manager's certificate.
@@ -68,10 +68,6 @@ fn prepare(store: &mut Store, node: &ReturningNode) -> Result<Credentials, Reque
     takeover::restore_on(store, node, now).map_err(RequestError::Backup)?;
     certificates::restored_credentials(store, node.id)
         .map_err(|err| RequestError::Backup(error_chain::format(&err)))
-}
-
-fn failed(err: &Fatal) -> RequestError {
-    RequestError::Host(error_chain::format(err))
 }
 
 /// With autolock, the keys are never on disk in plaintext.
@@ -95,7 +91,7 @@ fn write_state(
         write_manager(host, store, node, credentials, &vault)?;
         Ok(vault)
     };
-    write().map_err(|err| failed(&err))
+    write().map_err(RequestError::host)
 }
 
 fn write_manager(

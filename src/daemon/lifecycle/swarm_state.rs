@@ -107,7 +107,7 @@ impl Host {
                 path.display()
             )));
         }
-        self.remove_swarm().map_err(|err| RequestError::Host(error_chain::format(&err)))
+        self.remove_swarm().map_err(RequestError::host)
     }
 
     /// Removes the swarm's containers, networks, ports and state. Volumes and images remain, as in
