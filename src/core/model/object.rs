@@ -1,5 +1,7 @@
 //! The store's objects, their ids and their versions.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Cluster;
@@ -25,9 +27,69 @@ pub struct Meta {
     pub updated: Wall,
 }
 
-/// The typed id of an object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum ObjectId {
+/// Declares [`ObjectId`], [`Object`] and [`Stored`] from rows of `Type(id type)`. Every type has
+/// the fields `id` and `meta`.
+macro_rules! objects {
+    ($($kind:ident($id:ty),)*) => {
+        /// The typed id of an object.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        pub enum ObjectId {
+            $($kind($id),)*
+        }
+
+        impl ObjectId {
+            /// The untyped id.
+            #[must_use]
+            pub const fn id(self) -> Id {
+                match self { $(Self::$kind(id) => id.0,)* }
+            }
+        }
+
+        /// An object of any kind.
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum Object {
+            $($kind(Box<$kind>),)*
+        }
+
+        impl Object {
+            #[must_use]
+            pub const fn id(&self) -> ObjectId {
+                match self { $(Self::$kind(object) => ObjectId::$kind(object.id),)* }
+            }
+
+            /// The version and timestamps, for `apply` to set.
+            pub(crate) const fn meta_mut(&mut self) -> &mut Meta {
+                match self { $(Self::$kind(object) => &mut object.meta,)* }
+            }
+
+            pub(crate) fn into_stored(self) -> Stored {
+                match self { $(Self::$kind(object) => Stored::$kind(Arc::from(object)),)* }
+            }
+        }
+
+        /// A current or past version of a stored object. Cloning does not copy the object.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Stored {
+            $($kind(Arc<$kind>),)*
+        }
+
+        impl Stored {
+            #[must_use]
+            pub fn id(&self) -> ObjectId {
+                match self { $(Self::$kind(object) => ObjectId::$kind(object.id),)* }
+            }
+
+            /// The object's version and timestamps.
+            #[must_use]
+            pub fn meta(&self) -> Meta {
+                match self { $(Self::$kind(object) => object.meta,)* }
+            }
+        }
+    };
+}
+
+// The order is part of the encoding.
+objects! {
     Cluster(ClusterId),
     Node(NodeId),
     Network(NetworkId),
@@ -36,64 +98,4 @@ pub enum ObjectId {
     Secret(SecretId),
     Config(ConfigId),
     Resource(ResourceId),
-}
-
-impl ObjectId {
-    /// The untyped id.
-    #[must_use]
-    pub const fn id(self) -> Id {
-        match self {
-            Self::Cluster(id) => id.0,
-            Self::Node(id) => id.0,
-            Self::Network(id) => id.0,
-            Self::Service(id) => id.0,
-            Self::Task(id) => id.0,
-            Self::Secret(id) => id.0,
-            Self::Config(id) => id.0,
-            Self::Resource(id) => id.0,
-        }
-    }
-}
-
-/// An object of any kind.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Object {
-    Cluster(Box<Cluster>),
-    Node(Box<Node>),
-    Network(Box<Network>),
-    Service(Box<Service>),
-    Task(Box<Task>),
-    Secret(Box<Secret>),
-    Config(Box<Config>),
-    Resource(Box<Resource>),
-}
-
-impl Object {
-    #[must_use]
-    pub const fn id(&self) -> ObjectId {
-        match self {
-            Self::Cluster(cluster) => ObjectId::Cluster(cluster.id),
-            Self::Node(node) => ObjectId::Node(node.id),
-            Self::Network(network) => ObjectId::Network(network.id),
-            Self::Service(service) => ObjectId::Service(service.id),
-            Self::Task(task) => ObjectId::Task(task.id),
-            Self::Secret(secret) => ObjectId::Secret(secret.id),
-            Self::Config(config) => ObjectId::Config(config.id),
-            Self::Resource(resource) => ObjectId::Resource(resource.id),
-        }
-    }
-
-    /// The version and timestamps, for `apply` to set.
-    pub(crate) const fn meta_mut(&mut self) -> &mut Meta {
-        match self {
-            Self::Cluster(cluster) => &mut cluster.meta,
-            Self::Node(node) => &mut node.meta,
-            Self::Network(network) => &mut network.meta,
-            Self::Service(service) => &mut service.meta,
-            Self::Task(task) => &mut task.meta,
-            Self::Secret(secret) => &mut secret.meta,
-            Self::Config(config) => &mut config.meta,
-            Self::Resource(resource) => &mut resource.meta,
-        }
-    }
 }

@@ -125,16 +125,7 @@ impl Store {
         let id = object.id();
         let created = self.get(id).map_or(time, |old| old.meta().created);
         *object.meta_mut() = Meta { version: index, created, updated: time };
-        match object {
-            Object::Cluster(cluster) => Stored::Cluster(Arc::from(cluster)),
-            Object::Node(node) => Stored::Node(Arc::from(node)),
-            Object::Network(network) => Stored::Network(Arc::from(network)),
-            Object::Service(service) => Stored::Service(Arc::from(service)),
-            Object::Task(task) => Stored::Task(Arc::from(task)),
-            Object::Secret(secret) => Stored::Secret(Arc::from(secret)),
-            Object::Config(config) => Stored::Config(Arc::from(config)),
-            Object::Resource(resource) => Stored::Resource(Arc::from(resource)),
-        }
+        object.into_stored()
     }
 
     /// Performs one write, updates the indexes and returns the previous value.

@@ -1,62 +1,12 @@
-//! A shared reference to a stored object of any kind.
-
-use std::sync::Arc;
+//! Looks up a stored object of any kind, and measures it.
 
 use serde::Serialize;
 
 use super::{Effect, Store};
-use crate::model::cluster::Cluster;
-use crate::model::network::Network;
-use crate::model::node::Node;
-use crate::model::object::{Meta, ObjectId};
-use crate::model::payload::{Config, Secret};
-use crate::model::resource::Resource;
-use crate::model::service::Service;
-use crate::model::task::Task;
-
-/// A current or past version of a stored object. Cloning does not copy the object.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stored {
-    Cluster(Arc<Cluster>),
-    Node(Arc<Node>),
-    Network(Arc<Network>),
-    Service(Arc<Service>),
-    Task(Arc<Task>),
-    Secret(Arc<Secret>),
-    Config(Arc<Config>),
-    Resource(Arc<Resource>),
-}
+use crate::model::object::ObjectId;
+pub use crate::model::object::Stored;
 
 impl Stored {
-    #[must_use]
-    pub fn id(&self) -> ObjectId {
-        match self {
-            Self::Cluster(cluster) => ObjectId::Cluster(cluster.id),
-            Self::Node(node) => ObjectId::Node(node.id),
-            Self::Network(network) => ObjectId::Network(network.id),
-            Self::Service(service) => ObjectId::Service(service.id),
-            Self::Task(task) => ObjectId::Task(task.id),
-            Self::Secret(secret) => ObjectId::Secret(secret.id),
-            Self::Config(config) => ObjectId::Config(config.id),
-            Self::Resource(resource) => ObjectId::Resource(resource.id),
-        }
-    }
-
-    /// The object's version and timestamps.
-    #[must_use]
-    pub fn meta(&self) -> Meta {
-        match self {
-            Self::Cluster(cluster) => cluster.meta,
-            Self::Node(node) => node.meta,
-            Self::Network(network) => network.meta,
-            Self::Service(service) => service.meta,
-            Self::Task(task) => task.meta,
-            Self::Secret(secret) => secret.meta,
-            Self::Config(config) => config.meta,
-            Self::Resource(resource) => resource.meta,
-        }
-    }
-
     /// Size of the user-supplied data. Object kinds that are always small count as zero.
     pub(super) fn payload_bytes(&self) -> usize {
         match self {
