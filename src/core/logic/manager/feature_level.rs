@@ -90,6 +90,11 @@ impl Manager {
         ))
     }
 
+    /// Refuses a change that needs a higher feature level than the log has.
+    pub(super) fn require_level(&self, needed: u32) -> Result<(), CommandError> {
+        if self.log_level() < needed { Err(self.level_too_low(needed)) } else { Ok(()) }
+    }
+
     /// What the user must do about each manager that is not known to support `level`.
     fn blocking_managers(&self, level: u32) -> Option<String> {
         let remedies = self.manager_levels().filter_map(|(id, supported)| {

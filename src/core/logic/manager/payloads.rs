@@ -88,9 +88,7 @@ impl Manager {
 
     /// Checks that the cluster can deliver the container's secrets and configs.
     pub(super) fn check_files(&self, container: &ContainerSpec) -> Result<(), CommandError> {
-        if container.implicit_level() > self.log_level() {
-            return Err(self.level_too_low(container.implicit_level()));
-        }
+        self.require_level(container.implicit_level())?;
         self.leader.planned.check_files(container).map_err(CommandError::Invalid)
     }
 

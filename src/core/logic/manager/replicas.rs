@@ -12,9 +12,7 @@ impl Manager {
         request: Request,
         command: ReplicaCommand,
     ) -> CommandOutcome {
-        if self.log_level() < LEVEL {
-            return Err(self.level_too_low(LEVEL));
-        }
+        self.require_level(LEVEL)?;
         let (store, nodes) = (&self.leader.planned, &self.leader.nodes);
         let service = store.task(command.task).and_then(|it| store.service(it.service));
         let service = service.ok_or_else(|| {

@@ -25,9 +25,7 @@ impl Manager {
 
     pub(super) fn move_volume(&mut self, request: Request, command: MoveCommand) -> CommandOutcome {
         // An older leader would ignore the record, and restart tasks during the final copy.
-        if self.log_level() < LEVEL {
-            return Err(self.level_too_low(LEVEL));
-        }
+        self.require_level(LEVEL)?;
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
         orchestrator::execute_move_command(&mut tx, command)?;
@@ -41,9 +39,7 @@ impl Manager {
         request: Request,
         command: StandbyCommand,
     ) -> CommandOutcome {
-        if self.log_level() < standby::LEVEL {
-            return Err(self.level_too_low(standby::LEVEL));
-        }
+        self.require_level(standby::LEVEL)?;
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now)
             .with_last_contact(&leader.last_contact);
@@ -64,9 +60,7 @@ impl Manager {
         request: Request,
         command: &ClaimCommand,
     ) -> CommandOutcome {
-        if self.log_level() < volume_copy::LEVEL {
-            return Err(self.level_too_low(volume_copy::LEVEL));
-        }
+        self.require_level(volume_copy::LEVEL)?;
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
         orchestrator::execute_claim_command(&mut tx, command, |node| leader.failover.is_down(node))

@@ -168,17 +168,7 @@ pub(super) fn exited_on_its_own(task: &Task) -> bool {
     match task.status.state {
         TaskState::Complete | TaskState::Failed => true,
         TaskState::Rejected => !nodes::was_unfit(task),
-        TaskState::New
-        | TaskState::Pending
-        | TaskState::Assigned
-        | TaskState::Accepted
-        | TaskState::Preparing
-        | TaskState::Ready
-        | TaskState::Starting
-        | TaskState::Running
-        | TaskState::Shutdown
-        | TaskState::Remove
-        | TaskState::Orphaned => false,
+        _ => false,
     }
 }
 
@@ -228,17 +218,7 @@ pub(crate) fn is_early_exit(task: &Task, state: TaskState, ran: Option<Span>) ->
         TaskState::Complete => {
             is_within(STABLE_AFTER) && policy.delay <= RestartPolicy::default().delay
         }
-        TaskState::New
-        | TaskState::Pending
-        | TaskState::Assigned
-        | TaskState::Accepted
-        | TaskState::Preparing
-        | TaskState::Ready
-        | TaskState::Starting
-        | TaskState::Running
-        | TaskState::Shutdown
-        | TaskState::Remove
-        | TaskState::Orphaned => false,
+        _ => false,
     }
 }
 

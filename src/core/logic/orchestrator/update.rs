@@ -416,24 +416,13 @@ fn outdated_slots(tx: &mut Transaction<'_>) -> BTreeMap<SlotKey, Vec<TaskId>> {
 /// Whether the update or rollback is paused.
 pub(super) fn is_paused(service: &Service) -> bool {
     let status = service.update_status.as_ref();
-    status.is_some_and(|status| match status.state {
-        UpdateState::Paused | UpdateState::RollbackPaused => true,
-        UpdateState::Updating
-        | UpdateState::Completed
-        | UpdateState::RollbackStarted
-        | UpdateState::RollbackCompleted => false,
-    })
+    status.is_some_and(|it| matches!(it.state, UpdateState::Paused | UpdateState::RollbackPaused))
 }
 
 fn is_in_progress(tx: &Transaction<'_>) -> bool {
     let status = tx.service().update_status.as_ref();
-    status.is_some_and(|status| match status.state {
-        UpdateState::Updating | UpdateState::RollbackStarted => true,
-        UpdateState::Paused
-        | UpdateState::Completed
-        | UpdateState::RollbackPaused
-        | UpdateState::RollbackCompleted => false,
-    })
+    status
+        .is_some_and(|it| matches!(it.state, UpdateState::Updating | UpdateState::RollbackStarted))
 }
 
 /// The settings of the update or rollback that was started last.

@@ -223,17 +223,7 @@ impl Worker {
         let failed = match state.status.state {
             TaskState::Complete => false,
             TaskState::Failed | TaskState::Rejected => true,
-            TaskState::New
-            | TaskState::Pending
-            | TaskState::Assigned
-            | TaskState::Accepted
-            | TaskState::Preparing
-            | TaskState::Ready
-            | TaskState::Starting
-            | TaskState::Running
-            | TaskState::Shutdown
-            | TaskState::Remove
-            | TaskState::Orphaned => return false,
+            _ => return false,
         };
         let condition = match policy.condition {
             // A completed job task is not restarted.

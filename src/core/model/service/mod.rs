@@ -152,19 +152,13 @@ impl Mode {
     /// Its tasks run to completion.
     #[must_use]
     pub const fn is_job(self) -> bool {
-        match self {
-            Self::ReplicatedJob { .. } | Self::GlobalJob => true,
-            Self::Replicated { .. } | Self::Global => false,
-        }
+        matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
 
     /// One task on each node instead of numbered slots.
     #[must_use]
     pub const fn is_global(self) -> bool {
-        match self {
-            Self::Global | Self::GlobalJob => true,
-            Self::Replicated { .. } | Self::ReplicatedJob { .. } => false,
-        }
+        matches!(self, Self::Global | Self::GlobalJob)
     }
 }
 
