@@ -16,6 +16,7 @@ use super::storage::mesh_cache::MeshCache;
 use super::storage::node_files;
 use super::storage::stale_images::StaleImages;
 use super::storage::writer::StateWriter;
+use crate::base::io_error::if_exists;
 use crate::host::dataplane::DataplaneConfig;
 use crate::host::disk::layout::{DataRoot, ExecRoot};
 use crate::host::disk::lock::RootLock;
@@ -189,11 +190,7 @@ pub(crate) fn random_seed() -> Result<[u8; 32], Fatal> {
 /// Removes the contents of a directory.
 pub(crate) fn empty_dir(dir: &std::path::Path) -> Result<(), Fatal> {
     let failed = |err| Fatal::new(format!("cannot empty {}", dir.display()), err);
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        Err(err) => return Err(failed(err)),
-    };
+    let Some(entries) = if_exists(std::fs::read_dir(dir)).map_err(failed)? else { return Ok(()) };
     for entry in entries {
         let path = entry.map_err(failed)?.path();
         crate::host::os::tree::remove_tree(&path).map_err(failed)?;

@@ -9,3 +9,8 @@ pub fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
         other => other,
     }
 }
+
+/// Returns `None` if the file does not exist.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    ignore_not_found(result.map(Some))
+}

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::node_files;
 use crate::base::id::TaskId;
+use crate::base::io_error::if_exists;
 use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::images::InUse;
@@ -116,11 +117,7 @@ pub(crate) fn remove_fence(data: &DataRoot) -> Result<(), StateFileError> {
 
 /// Lists the tasks that have a directory, sorted. Ignores other entries.
 pub(crate) fn task_ids(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
-    let entries = match std::fs::read_dir(data.tasks()) {
-        Ok(entries) => entries,
-        Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(err) => return Err(err),
-    };
+    let Some(entries) = if_exists(std::fs::read_dir(data.tasks()))? else { return Ok(Vec::new()) };
     let mut tasks = Vec::new();
     for entry in entries {
         if let Some(task) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) {

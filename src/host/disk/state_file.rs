@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use super::FileError;
 use crate::base::error_chain;
-use crate::base::io_error::ignore_not_found;
+use crate::base::io_error::{if_exists, ignore_not_found};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::encoding::wire;
@@ -246,11 +246,8 @@ fn write_file(path: &Path, bytes: &[u8], durable: Durable) -> Result<(), FileErr
 }
 
 fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, StateFileError> {
-    let file = match File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(FileError::new("open", path, error).into()),
-    };
+    let opened = if_exists(File::open(path)).map_err(|e| FileError::new("open", path, e))?;
+    let Some(file) = opened else { return Ok(None) };
     let limit = HEADER_BYTES + wire::HEADER_BYTES + STATE_FILE_BYTES_MAX;
     let mut bytes = Vec::new();
     let read = file.take(u64::try_from(limit).unwrap_or(u64::MAX) + 1).read_to_end(&mut bytes);

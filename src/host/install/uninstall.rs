@@ -11,6 +11,7 @@ use nix::mount::{MntFlags, umount2};
 
 use crate::base::error_chain;
 use crate::base::io_error;
+use crate::base::io_error::if_exists;
 use crate::host::disk::lock;
 use crate::host::install::installed::{self, InstalledError, RunningDaemon};
 use crate::host::install::staging;
@@ -165,11 +166,8 @@ fn remove_entries(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
 /// Detaches all mounts at or below `root/name`: leftover root file systems and namespaces of tasks,
 /// and user mounts, whose content is thereby preserved. Does not follow a symlink.
 fn detach_below(root: &Path, name: &str) -> io::Result<()> {
-    let directory = match fs::canonicalize(root) {
-        Ok(root) => root.join(name),
-        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(err) => return Err(err),
-    };
+    let Some(root) = if_exists(fs::canonicalize(root))? else { return Ok(()) };
+    let directory = root.join(name);
     if fs::symlink_metadata(&directory).is_ok_and(|it| it.is_symlink()) {
         return Ok(());
     }

@@ -13,6 +13,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{FsType, fstatfs};
 
+use crate::base::io_error::if_exists;
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 
@@ -72,11 +73,8 @@ pub(crate) fn unpin(path: &Path) -> Result<bool, NetnsError> {
         }
     }
     failpoint::hit(Point::NetUnmounted);
-    match fs::remove_file(path) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(failed("remove the pin", path, error)),
-    }
+    let removed = if_exists(fs::remove_file(path));
+    Ok(removed.map_err(|error| failed("remove the pin", path, error))?.is_some())
 }
 
 /// Opens `path` if a namespace is mounted on it.

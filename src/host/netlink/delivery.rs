@@ -32,10 +32,7 @@ impl Socket {
         let route = route(RTM_NEWROUTE, mark);
         let rule = rule(RTM_NEWRULE, mark);
         for (operation, message) in [("deliver marked packets", route), ("route by mark", rule)] {
-            match self.change(operation, message, CREATE | EXCLUSIVE) {
-                Err(error) if !error.is_already_exists() => return Err(error),
-                Ok(()) | Err(_) => {}
-            }
+            self.create_if_absent(operation, message)?;
         }
         Ok(())
     }
@@ -45,10 +42,7 @@ impl Socket {
         let rule = rule(RTM_DELRULE, mark);
         let route = route(RTM_DELROUTE, mark);
         for message in [rule, route] {
-            match self.change("stop delivering marked packets", message, 0) {
-                Err(error) if !error.is_not_found() => return Err(error),
-                Ok(()) | Err(_) => {}
-            }
+            self.delete_if_present("stop delivering marked packets", message)?;
         }
         Ok(())
     }

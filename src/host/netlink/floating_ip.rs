@@ -63,10 +63,7 @@ impl Socket {
         address: Ipv4Addr,
     ) -> Result<()> {
         let operation = format!("remove the address from {name}");
-        match self.change(&operation, request(RTM_DELADDR, index, address), 0) {
-            Err(error) if error.is_not_found() => Ok(()),
-            result => result,
-        }
+        self.delete_if_present(&operation, request(RTM_DELADDR, index, address)).map(drop)
     }
 }
 

@@ -155,11 +155,7 @@ impl Socket {
         let request =
             Request::new(RTM_DELLINK, &ifinfomsg(0, 0, 0)).with(IFLA_IFNAME, name.as_bytes());
         let operation = format!("remove the link {name}");
-        match self.change(&operation, request, 0) {
-            Ok(()) => Ok(true),
-            Err(error) if error.is_not_found() => Ok(false),
-            Err(error) => Err(error),
-        }
+        self.delete_if_present(&operation, request)
     }
 }
 

@@ -157,6 +157,22 @@ impl Socket {
         self.receive(operation).map(|_| ())
     }
 
+    /// Creates an object. Returns false if it exists already.
+    fn create_if_absent(&mut self, operation: &str, request: Request) -> Result<bool> {
+        match self.change(operation, request, CREATE | EXCLUSIVE) {
+            Err(error) if error.is_already_exists() => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
+    /// Deletes an object. Returns false if it does not exist.
+    fn delete_if_present(&mut self, operation: &str, request: Request) -> Result<bool> {
+        match self.change(operation, request, 0) {
+            Err(error) if error.is_not_found() => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
     /// Requests one object.
     fn query(&mut self, operation: &str, mut request: Request) -> Result<Vec<Response>> {
         self.send(operation, &mut request, REQUEST | ACK)?;

@@ -88,31 +88,20 @@ impl Socket {
 
     fn create_address(&mut self, link: &Link, address: Ipv4Addr, request: Request) -> Result<()> {
         let operation = format!("add the address {address} to {}", link.name);
-        match self.change(&operation, request, CREATE | EXCLUSIVE) {
-            Err(error) if error.is_already_exists() => Ok(()),
-            result => result,
-        }
+        self.create_if_absent(&operation, request).map(drop)
     }
 
     /// Adds a route. Returns false if any route with the same destination and metric exists.
     pub(crate) fn add_route(&mut self, route: &Route) -> Result<bool> {
         let operation = format!("add the route to {}/{}", route.destination, route.prefix);
         let request = request(RTM_NEWROUTE, route);
-        match self.change(&operation, request, CREATE | EXCLUSIVE) {
-            Ok(()) => Ok(true),
-            Err(error) if error.is_already_exists() => Ok(false),
-            Err(error) => Err(error),
-        }
+        self.create_if_absent(&operation, request)
     }
 
     /// Removes a route; false if there was none.
     pub(crate) fn delete_route(&mut self, route: &Route) -> Result<bool> {
         let operation = format!("remove the route to {}/{}", route.destination, route.prefix);
-        match self.change(&operation, request(RTM_DELROUTE, route), 0) {
-            Ok(()) => Ok(true),
-            Err(error) if error.is_not_found() => Ok(false),
-            Err(error) => Err(error),
-        }
+        self.delete_if_present(&operation, request(RTM_DELROUTE, route))
     }
 
     /// The IPv4 routes of the main table.

@@ -49,19 +49,13 @@ impl Socket {
     /// Idempotent.
     pub(crate) fn add_subnet_rule(&mut self, subnet: Subnet) -> Result<()> {
         let operation = format!("add the routing rule for {subnet}");
-        match self.change(&operation, rule(RTM_NEWRULE, subnet), CREATE | EXCLUSIVE) {
-            Err(error) if error.is_already_exists() => Ok(()),
-            result => result,
-        }
+        self.create_if_absent(&operation, rule(RTM_NEWRULE, subnet)).map(drop)
     }
 
     /// Idempotent.
     pub(crate) fn delete_subnet_rule(&mut self, subnet: Subnet) -> Result<()> {
         let operation = format!("remove the routing rule for {subnet}");
-        match self.change(&operation, rule(RTM_DELRULE, subnet), 0) {
-            Err(error) if error.is_not_found() => Ok(()),
-            result => result,
-        }
+        self.delete_if_present(&operation, rule(RTM_DELRULE, subnet)).map(drop)
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout};
 
+use crate::base::io_error::if_exists;
 use crate::host::os::poll;
 
 const MOUNTINFO: &str = "/proc/self/mountinfo";
@@ -49,11 +50,8 @@ fn find_type(path: &Path, table: &[u8]) -> PathBuf {
 pub(crate) fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
     // mount(8) reads the same variable.
     let fstab = std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into());
-    match fs::read(fstab) {
-        Ok(fstab) => Ok(find_missing(path, &column(&fstab, 1), &mounted()?)),
-        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(err) => Err(err),
-    }
+    let Some(fstab) = if_exists(fs::read(fstab))? else { return Ok(None) };
+    Ok(find_missing(path, &column(&fstab, 1), &mounted()?))
 }
 
 /// Blocks until `point` is mounted. Also returns if `should_wait` is false after a change of the

@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use crate::base::io_error::ignore_not_found;
+use crate::base::io_error::{if_exists, ignore_not_found};
 
 /// Removes `path`, whatever its type. Succeeds if it does not exist. Never follows symlinks.
 ///
@@ -40,10 +40,7 @@ pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
 /// Unlinks the files in `directory` and moves its subdirectories to `top`. Returns their new paths.
 fn clear_directory(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<Vec<PathBuf>> {
     let mut nested = Vec::new();
-    let items = match fs::read_dir(directory) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(nested),
-        items => items?,
-    };
+    let Some(items) = if_exists(fs::read_dir(directory))? else { return Ok(nested) };
     for item in items {
         let item = item?;
         if !item.file_type()?.is_dir() {

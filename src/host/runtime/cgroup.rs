@@ -13,6 +13,7 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use nix::unistd::Pid;
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
+use crate::base::io_error::if_exists;
 
 /// The conventional cgroup mount point.
 const ROOT: &str = "/sys/fs/cgroup";
@@ -418,10 +419,7 @@ fn remove_tree(directory: &Path, depth: usize) -> io::Result<()> {
 }
 
 fn subdirectories(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(directory) {
-        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
+    let Some(entries) = if_exists(fs::read_dir(directory))? else { return Ok(Vec::new()) };
     let mut directories = Vec::new();
     for entry in entries {
         let entry = entry?;

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use super::bundle::DeviceNode;
 use super::error::{IoContext, RuntimeError};
+use crate::base::io_error::if_exists;
 use crate::host::os::device_events::is_host_device;
 use crate::model::service::{ContainerSpec, Device};
 
@@ -81,9 +82,8 @@ impl DeviceScan<'_> {
         target: &str,
         out: &mut Vec<DeviceNode>,
     ) -> Result<(), RuntimeError> {
-        let entries = match fs::read_dir(dir) {
-            Err(err) if err.kind() == ErrorKind::NotFound => return Ok(()),
-            entries => entries.context("list", dir)?,
+        let Some(entries) = if_exists(fs::read_dir(dir)).context("list", dir)? else {
+            return Ok(());
         };
         for entry in entries.flatten().filter(is_host_device) {
             let target = format!("{target}/{}", entry.file_name().to_string_lossy());

@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::error::{IoContext, RuntimeError};
+use crate::base::io_error::if_exists;
 
 /// Chunk size of the backward search for the last lines.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -42,12 +43,7 @@ pub(super) fn open_log_file(
         };
         let opened = match index.and_then(|index| files.get(index)) {
             None => None,
-            Some((name, _)) => match File::open(name) {
-                Ok(file) => Some(file),
-                // It rotated away; the check below sees that.
-                Err(err) if err.kind() == io::ErrorKind::NotFound => None,
-                Err(err) => return Err(err).context("open", name),
-            },
+            Some((name, _)) => if_exists(File::open(name)).context("open", name)?,
         };
         if list_log_files(path)? == files {
             return Ok(opened);
@@ -70,10 +66,7 @@ fn names(path: &Path) -> io::Result<Vec<PathBuf>> {
     else {
         return Ok(Vec::new());
     };
-    let entries = match std::fs::read_dir(directory) {
-        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
+    let Some(entries) = if_exists(std::fs::read_dir(directory))? else { return Ok(Vec::new()) };
     let mut numbers = Vec::new();
     for entry in entries {
         let name = entry?.file_name();

@@ -11,6 +11,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
+use crate::base::io_error::if_exists;
 use crate::host::images::error::{ImageError, Result};
 
 /// The contents of a registry's `certs.d` directories.
@@ -26,10 +27,8 @@ impl HostCertificates {
     /// Adds the files in `directory`, if it exists. Other extensions are ignored.
     pub(super) fn read(&mut self, directory: &Path) -> Result<()> {
         let failed = |e| ImageError::io("read the certificates in", directory, e);
-        let entries = match fs::read_dir(directory) {
-            Ok(entries) => entries,
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
-            Err(e) => return Err(failed(e)),
+        let Some(entries) = if_exists(fs::read_dir(directory)).map_err(failed)? else {
+            return Ok(());
         };
         let paths = entries.map(|entry| entry.map(|entry| entry.path()));
         let mut paths = paths.collect::<std::io::Result<Vec<PathBuf>>>().map_err(failed)?;

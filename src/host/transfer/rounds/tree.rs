@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use nix::libc::{O_NOATIME, O_NOFOLLOW, O_PATH};
 
 use crate::archive::{descriptor_path, open_child_on_same_mount};
+use crate::base::io_error::if_exists;
 use crate::host::transfer::PassError;
 use crate::host::transfer::walk::{Step, Walk};
 use crate::model::standby::Size;
@@ -198,11 +199,8 @@ pub(super) fn open(
     } else {
         open_child_on_same_mount(directory, name)
     };
-    match opened {
-        Ok(file) => file.metadata().map(|stat| Some((file, stat))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    let Some(file) = if_exists(opened)? else { return Ok(None) };
+    file.metadata().map(|stat| Some((file, stat)))
 }
 
 /// Reopens a regular file or a directory, so that reading it causes no write.
