@@ -3,6 +3,7 @@
 use std::fmt::{self, Write};
 
 use super::managers::RoleChange;
+use super::service::flags::labels;
 use super::tasks::{self, NameResolver};
 use super::volume_move::Evacuation;
 use crate::base::units::{bytes_size, format_cpus};
@@ -137,10 +138,7 @@ fn apply_update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         if let Some(availability) = &args.availability {
             availability.clone_into(&mut spec.availability);
         }
-        for label in &args.label_add {
-            let (key, value) = label.split_once('=').unwrap_or((label, ""));
-            spec.labels.insert(key.to_owned(), value.to_owned());
-        }
+        spec.labels.extend(labels(&args.label_add));
         for label in &args.label_rm {
             if spec.labels.remove(label).is_none() {
                 return Err(plain(format!("key {label} doesn't exist in node's labels")));

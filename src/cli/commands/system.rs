@@ -15,6 +15,7 @@ use crate::cli::error::CliError;
 use crate::cli::hooks::Hooks;
 use crate::cli::json;
 use crate::cli::output::template::Template;
+use crate::cli::text::capitalize;
 use crate::cli::text::write_if_set;
 use crate::model::dispatcher::Dispatcher;
 use crate::model::engine::state::Membership;
@@ -205,12 +206,7 @@ fn write_security_option(out: &mut String, option: &str) -> fmt::Result {
     for pair in option.split(',') {
         match pair.split_once('=') {
             Some(("name", name)) => writeln!(out, "  {name}")?,
-            Some((key, value)) => {
-                let mut chars = key.chars();
-                let first = chars.next().map(|c| c.to_ascii_uppercase());
-                let key: String = first.into_iter().chain(chars).collect();
-                writeln!(out, "   {key}: {value}")?;
-            }
+            Some((key, value)) => writeln!(out, "   {}: {value}", capitalize(key))?,
             None => writeln!(out, "  {pair}")?,
         }
     }

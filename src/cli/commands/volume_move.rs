@@ -235,8 +235,7 @@ fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliEr
     let mut phase_since = Instant::now();
     loop {
         let is_cleanup = matches!(current.phase, Phase::Published | Phase::Aborting);
-        if matches!(current.phase, Phase::Completed | Phase::Failed)
-            || (is_cleanup && phase_since.elapsed() >= CLEANUP_WAIT_MAX)
+        if current.phase.is_finished() || (is_cleanup && phase_since.elapsed() >= CLEANUP_WAIT_MAX)
         {
             drop(bar);
             return report(&current, ctx).map(|()| current);

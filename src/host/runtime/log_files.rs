@@ -43,6 +43,7 @@ pub(super) fn open_log_file(
         };
         let opened = match index.and_then(|index| files.get(index)) {
             None => None,
+            // The file is missing if it has rotated away; the check below sees that.
             Some((name, _)) => if_exists(File::open(name)).context("open", name)?,
         };
         if list_log_files(path)? == files {

@@ -13,6 +13,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::input::environment;
 use crate::cli::parse::value;
 use crate::cli::{images, node_warnings};
+use crate::compose::translate::clean;
 use crate::model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};
 use crate::model::engine::service::{
     EndpointSpec, ReplicatedJob, ReplicatedService, ServiceMode, ServiceSpec,
@@ -155,18 +156,9 @@ pub(crate) fn host(text: &str) -> Option<String> {
 /// relative; anything else may be a volume name.
 pub(crate) fn resolve_relative_source(mut mount: Mount) -> Mount {
     if mount.source.starts_with('.')
-        && let Ok(mut path) = std::env::current_dir()
+        && let Ok(directory) = std::env::current_dir()
     {
-        for part in Path::new(&mount.source).components() {
-            match part {
-                Component::CurDir => {}
-                Component::ParentDir => {
-                    path.pop();
-                }
-                part => path.push(part),
-            }
-        }
-        mount.source = path.display().to_string();
+        mount.source = clean(&directory.join(&mount.source)).display().to_string();
     }
     mount
 }

@@ -16,10 +16,7 @@ pub(crate) fn map(map: &mut Labels, remove: &[String], add: &[String]) {
     for key in remove {
         map.remove(key);
     }
-    for pair in add {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        map.insert(key.to_owned(), value.to_owned());
-    }
+    map.extend(super::flags::labels(add));
 }
 
 /// Edits environment variables, keyed by name.
@@ -54,12 +51,19 @@ fn upsert<T>(list: &mut Vec<T>, new: T, is_same: impl Fn(&T, &T) -> bool) {
     }
 }
 
-/// Edits mounts, keyed by target. Removing and adding one target replaces its mount. Docker drops
-/// both, and the service then writes its data to the container.
-pub(crate) fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
-    list.retain(|mount| !remove.contains(&mount.target));
+/// Removes the items with these keys. Each added item then replaces the one with its key, if any.
+///
+/// Removing and adding one key replaces its item. For a mount, Docker drops both, and the service
+/// then writes its data to the container.
+pub(crate) fn keyed<T: Clone>(
+    list: &mut Vec<T>,
+    remove: &[String],
+    add: &[T],
+    key: fn(&T) -> &String,
+) {
+    list.retain(|item| !remove.contains(key(item)));
     for new in add {
-        upsert(list, new.clone(), |old, new| old.target == new.target);
+        upsert(list, new.clone(), |old, new| key(old) == key(new));
     }
 }
 
@@ -109,22 +113,6 @@ pub(crate) fn security_options(
     add.iter().try_for_each(|option| privileges.apply_option(option))?;
     current.take_if(|it| *it == Privileges::default());
     Ok(())
-}
-
-/// Edits ulimits, keyed by name.
-pub(crate) fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
-    list.retain(|limit| !remove.contains(&limit.name));
-    for new in add {
-        upsert(list, new.clone(), |old, new| old.name == new.name);
-    }
-}
-
-/// Edits devices, keyed by container path.
-pub(crate) fn devices(list: &mut Vec<DeviceMapping>, remove: &[String], add: &[DeviceMapping]) {
-    list.retain(|device| !remove.contains(&device.path_in_container));
-    for new in add {
-        upsert(list, new.clone(), |old, new| old.path_in_container == new.path_in_container);
-    }
 }
 
 /// Edits generic resource reservations: added as `KIND=COUNT`, removed by kind.
@@ -250,7 +238,7 @@ mod tests {
         let mount =
             |source: &str| Mount { source: source.into(), target: "/d".into(), ..<_>::default() };
         let mut list = vec![mount("old")];
-        mounts(&mut list, &texts(&["/d"]), &[mount("new")]);
+        keyed(&mut list, &texts(&["/d"]), &[mount("new")], |it| &it.target);
         assert_eq!(list, [mount("new")]);
     }
 

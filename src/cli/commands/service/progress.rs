@@ -32,11 +32,9 @@ pub(crate) fn wait(ctx: &mut Context, id: &str, name: &str, quiet: bool) -> Resu
     let signals = sigint
         .thread_block()
         .and_then(|()| SignalFd::with_flags(&sigint, SfdFlags::SFD_CLOEXEC))
-        .map_err(|error| plain(format!("wait for signals: {error}")))?;
+        .map_err(signal_error)?;
     let result = watch(ctx, id, name, quiet, &signals);
-    if let Err(error) = sigint.thread_unblock() {
-        return Err(plain(format!("wait for signals: {error}")));
-    }
+    sigint.thread_unblock().map_err(signal_error)?;
     result
 }
 
@@ -81,18 +79,20 @@ fn watch(
             Ok(0) | Err(nix::errno::Errno::EINTR) => {}
             Ok(_) => {
                 // Consume the signal, or it would kill the process once it is unblocked.
-                signals
-                    .read_signal()
-                    .map_err(|error| plain(format!("wait for signals: {error}")))?;
+                signals.read_signal().map_err(signal_error)?;
                 if !quiet {
                     ctx.print_line("Operation continuing in background.")?;
                     ctx.print_line(&format!("Use `skep service ps {name}` to check progress."))?;
                 }
                 return Ok(());
             }
-            Err(error) => return Err(plain(format!("wait for signals: {error}"))),
+            Err(error) => return Err(signal_error(error)),
         }
     }
+}
+
+fn signal_error(error: nix::errno::Errno) -> CliError {
+    plain(format!("wait for signals: {error}"))
 }
 
 fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError> {

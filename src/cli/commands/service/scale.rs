@@ -34,11 +34,10 @@ pub(crate) fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
     }
     if !args.detach {
         for (id, name) in &scaled {
-            if let Err(error) = progress::wait(ctx, id, name, false) {
-                match error {
-                    CliError::Output(error) => return Err(CliError::Output(error)),
-                    error => errors.push(format!("{name}: {error}")),
-                }
+            match progress::wait(ctx, id, name, false) {
+                Ok(()) => {}
+                Err(error @ CliError::Output(_)) => return Err(error),
+                Err(error) => errors.push(format!("{name}: {error}")),
             }
         }
     }

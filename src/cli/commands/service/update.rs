@@ -133,9 +133,9 @@ fn apply_container_flags(spec: &mut ContainerSpec, args: &Update) {
     lists::values(&mut spec.groups, &args.group_rm, &args.group_add);
     let mounts: Vec<_> =
         args.mount_add.iter().cloned().map(create::resolve_relative_source).collect();
-    lists::mounts(&mut spec.mounts, &args.mount_rm, &mounts);
-    lists::ulimits(&mut spec.ulimits, &args.ulimit_rm, &args.ulimit_add);
-    lists::devices(&mut spec.devices, &args.device_rm, &args.device_add);
+    lists::keyed(&mut spec.mounts, &args.mount_rm, &mounts, |it| &it.target);
+    lists::keyed(&mut spec.ulimits, &args.ulimit_rm, &args.ulimit_add, |it| &it.name);
+    lists::keyed(&mut spec.devices, &args.device_rm, &args.device_add, |it| &it.path_in_container);
     lists::hosts(&mut spec.hosts, &args.host_rm, &args.host_add);
     let dns = spec.dns_config.get_or_insert_default();
     lists::values(&mut dns.nameservers, &args.dns_rm, &args.dns_add);
@@ -157,7 +157,7 @@ fn apply_run_flags(spec: &mut ContainerSpec, args: &Update) -> Result<(), CliErr
     let (remove, add) = (&args.device_cgroup_rule_rm, &args.device_cgroup_rule_add);
     lists::values(&mut spec.device_cgroup_rules, remove, add);
     spec.mounts.retain(|it| it.r#type != "tmpfs" || !args.tmpfs_rm.contains(&it.target));
-    lists::mounts(&mut spec.mounts, &[], &args.tmpfs_add);
+    lists::keyed(&mut spec.mounts, &[], &args.tmpfs_add, |it| &it.target);
     lists::security_options(&mut spec.privileges, &args.security_opt_rm, &args.security_opt_add)
         .map_err(plain)
 }
