@@ -93,6 +93,17 @@ impl<'a> ApiRequest<'a> {
         self.body
     }
 
+    /// Reads the whole body. Fails with 413 if it is larger than `bytes_max`.
+    pub(crate) fn read_body(&mut self, bytes_max: u64) -> Result<Vec<u8>, ApiError> {
+        let mut bytes = Vec::new();
+        let read = self.body.take(bytes_max + 1).read_to_end(&mut bytes);
+        read.map_err(|error| ApiError::invalid(format!("reading the request's body: {error}")))?;
+        if bytes.len() as u64 > bytes_max {
+            return Err(ApiError::new(413, "the request's body is too large"));
+        }
+        Ok(bytes)
+    }
+
     /// The body as JSON; the default when there is none.
     ///
     /// # Errors
@@ -116,12 +127,7 @@ impl<'a> ApiRequest<'a> {
     /// # Errors
     /// When the body is too large, has another content type or cannot be an object.
     pub(crate) fn json_bytes(&mut self) -> Result<Vec<u8>, ApiError> {
-        let mut bytes = Vec::new();
-        let read = self.body.take(JSON_BYTES_MAX + 1).read_to_end(&mut bytes);
-        read.map_err(|error| ApiError::invalid(format!("reading the request's body: {error}")))?;
-        if bytes.len() as u64 > JSON_BYTES_MAX {
-            return Err(ApiError::new(413, "the request's body is too large"));
-        }
+        let bytes = self.read_body(JSON_BYTES_MAX)?;
         let content_type = self.header("Content-Type").split(';').next().unwrap_or("").trim();
         if bytes.is_empty() && content_type.is_empty() {
             return Ok(b"{}".to_vec());

@@ -39,11 +39,7 @@ pub(crate) fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
         created_at: cluster.meta.created.to_string(),
         updated_at: cluster.meta.updated.to_string(),
         spec,
-        default_addr_pool: cluster
-            .pools
-            .iter()
-            .map(|pool| format!("{}/{}", pool.base, pool.prefix))
-            .collect(),
+        default_addr_pool: cluster.pools.iter().map(ToString::to_string).collect(),
         subnet_size: u32::from(cluster.subnet_prefix),
         data_path_port: DATA_PATH_PORT,
         ..Swarm::default()

@@ -37,7 +37,7 @@ pub(super) fn restore(
     engine: &dyn Engine,
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let snapshot = read_snapshot(request)?;
+    let snapshot = request.read_body(SNAPSHOT_BYTES_MAX as u64)?;
     let query = &request.query;
     let addresses = (query.text("advertise").to_owned(), query.text("listen").to_owned());
     let node = backups(engine)?.restore(
@@ -61,15 +61,7 @@ pub(super) fn plan_takeover(
     engine: &dyn Engine,
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    Ok(Reply::json(&backups(engine)?.plan_takeover(&read_snapshot(request)?)?))
-}
-
-fn read_snapshot(request: &mut ApiRequest<'_>) -> Result<Vec<u8>, ApiError> {
-    let mut snapshot = Vec::new();
-    let read = request.body().take(SNAPSHOT_BYTES_MAX as u64 + 1).read_to_end(&mut snapshot);
-    read.map_err(|error| ApiError::invalid(format!("reading the request's body: {error}")))?;
-    if snapshot.len() > SNAPSHOT_BYTES_MAX {
-        return Err(ApiError::new(413, "the request's body is too large"));
-    }
-    Ok(snapshot)
+    Ok(Reply::json(
+        &backups(engine)?.plan_takeover(&request.read_body(SNAPSHOT_BYTES_MAX as u64)?)?,
+    ))
 }

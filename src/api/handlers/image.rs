@@ -270,7 +270,7 @@ pub(super) fn distribution(
     Ok(Reply::json(&convert::image::distribution(&manifest)))
 }
 
-fn reference(text: &str) -> Result<Reference, ApiError> {
+pub(super) fn reference(text: &str) -> Result<Reference, ApiError> {
     Reference::parse(text).map_err(|bad| ApiError::invalid(bad.to_string()))
 }
 

@@ -215,7 +215,8 @@ fn stream(api: &Arc<Api>, request: &ApiRequest<'_>, target: LogTarget, options: 
                 buffer: Vec::new(),
                 out,
             };
-            let should_stop = || disconnected.load(Ordering::Acquire) || stopping(&api.stopping);
+            let should_stop =
+                || disconnected.load(Ordering::Acquire) || api.stopping.load(Ordering::Acquire);
             match logs.run(&should_stop) {
                 Ok(()) => Ok(()),
                 Err(StreamError::Client(error)) => Err(error),
@@ -223,10 +224,6 @@ fn stream(api: &Arc<Api>, request: &ApiRequest<'_>, target: LogTarget, options: 
             }
         }),
     }
-}
-
-fn stopping(flag: &AtomicBool) -> bool {
-    flag.load(Ordering::Acquire)
 }
 
 /// Why a stream ended early.

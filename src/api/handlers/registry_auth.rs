@@ -4,6 +4,7 @@
 //! services of one repository share a stored credential; other repositories of that registry can
 //! have their own.
 
+use super::image::reference;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
@@ -190,8 +191,4 @@ fn registry_credentials<'a>(
     let mut found: Vec<&Resource> = all.filter(|it| registry_of(&it.name) == registry).collect();
     found.sort_by_key(|it| &it.name);
     Ok(found.into_iter())
-}
-
-fn reference(text: &str) -> Result<Reference, ApiError> {
-    Reference::parse(text).map_err(|bad| ApiError::invalid(bad.to_string()))
 }

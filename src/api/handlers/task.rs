@@ -88,14 +88,9 @@ fn resolve_ids<T>(
 /// `GET /tasks/{id}`.
 pub(super) fn inspect(api: &Api, name_or_id: &str) -> Result<Reply, ApiError> {
     let view = shut_down_replaced(api.engine.view()?);
-    let mut task = convert::task::task(lookup(&view, name_or_id)?, &view);
+    let mut task = convert::task::task(lookup_in(&view.tasks, name_or_id)?, &view);
     api.pull_progress.annotate(api.engine.as_ref(), &view, std::slice::from_mut(&mut task));
     Ok(Reply::json(&task))
-}
-
-/// Resolves a task by ID, name or ID prefix.
-pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Task, ApiError> {
-    lookup_in(&view.tasks, name_or_id)
 }
 
 /// Like `lookup`, but searches `tasks`.
