@@ -27,12 +27,7 @@ pub enum ArchiveError {
     Refused { operation: &'static str, path: String, reason: String },
     /// A system call on a file failed.
     #[error("cannot {operation} {path:?}")]
-    File {
-        operation: &'static str,
-        path: String,
-        #[source]
-        source: io::Error,
-    },
+    File { operation: &'static str, path: String, source: io::Error },
 }
 
 impl ArchiveError {

@@ -115,7 +115,6 @@ impl RequestError {
 #[error("{operation}")]
 pub struct Fatal {
     operation: String,
-    #[source]
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 

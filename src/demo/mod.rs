@@ -26,7 +26,6 @@ const NAME_BYTES_MAX: usize = 20;
 #[error("cannot {operation}")]
 struct DemoError {
     operation: String,
-    #[source]
     source: Box<dyn Error + Send + Sync>,
 }
 

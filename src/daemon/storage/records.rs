@@ -155,11 +155,7 @@ pub(crate) enum RecordsError {
     #[error("cannot list the task directories")]
     List(#[source] std::io::Error),
     #[error("cannot read the record of task {task}")]
-    Read {
-        task: TaskId,
-        #[source]
-        source: StateFileError,
-    },
+    Read { task: TaskId, source: StateFileError },
 }
 
 #[cfg(test)]

@@ -42,7 +42,6 @@ pub struct FileError {
     /// The operation.
     pub operation: &'static str,
     pub path: PathBuf,
-    #[source]
     pub source: io::Error,
 }
 

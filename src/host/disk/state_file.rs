@@ -35,21 +35,13 @@ pub enum StateFileError {
     Io(#[from] FileError),
     /// The value cannot be encoded.
     #[error("cannot encode the contents of {}", path.display())]
-    Encode {
-        path: PathBuf,
-        #[source]
-        source: WireError,
-    },
+    Encode { path: PathBuf, source: WireError },
     /// The file is corrupt.
     #[error("{} is damaged ({reason})", path.display())]
     Damaged { path: PathBuf, reason: &'static str },
     /// The file is intact, but has an unexpected kind, version or payload.
     #[error("{} cannot be used by this release", path.display())]
-    Decode {
-        path: PathBuf,
-        #[source]
-        source: WireError,
-    },
+    Decode { path: PathBuf, source: WireError },
 }
 
 impl StateFileError {

@@ -91,11 +91,7 @@ pub struct Config {
 pub enum StartError {
     /// The address cannot be bound.
     #[error("cannot listen on {address}/udp for gossip")]
-    Listen {
-        address: SocketAddr,
-        #[source]
-        source: io::Error,
-    },
+    Listen { address: SocketAddr, source: io::Error },
     /// Peers could not reach this node, or would reject its id.
     #[error("gossip cannot start: {0}")]
     Config(&'static str),

@@ -109,7 +109,6 @@ pub enum ImageError {
         /// The operation.
         operation: &'static str,
         url: String,
-        #[source]
         source: Box<ureq::Error>,
     },
     /// A recent lookup at this registry got no response, so this one was not sent.
@@ -207,7 +206,6 @@ pub enum ImageError {
         /// The operation.
         operation: &'static str,
         path: PathBuf,
-        #[source]
         source: io::Error,
     },
     /// Reading the caller's input stream failed.
@@ -215,7 +213,6 @@ pub enum ImageError {
     Input {
         /// Which stream.
         what: String,
-        #[source]
         source: io::Error,
     },
     /// A store file is corrupt and has no good copy.

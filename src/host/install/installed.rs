@@ -39,11 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub enum InstalledError {
     /// The daemon's process cannot be inspected.
     #[error("cannot inspect the daemon (process {pid})")]
-    Inspect {
-        pid: u32,
-        #[source]
-        source: io::Error,
-    },
+    Inspect { pid: u32, source: io::Error },
     /// skep did not start the daemon and so cannot restart it.
     #[error(
         "the daemon (process {pid}) was started by hand or by a service manager that skep does not \
@@ -52,11 +48,7 @@ pub enum InstalledError {
     Unmanaged { pid: u32 },
     /// The daemon cannot be stopped.
     #[error("cannot stop the daemon (process {pid})")]
-    Stop {
-        pid: u32,
-        #[source]
-        source: io::Error,
-    },
+    Stop { pid: u32, source: io::Error },
     /// The daemon runs, but is not connected to its swarm.
     #[error("{0}")]
     Disconnected(String),

@@ -74,22 +74,13 @@ pub enum StartError {
     Systemd(#[source] SystemdError),
     /// A file operation in the exec root failed.
     #[error("cannot {operation} {path}", path = .path.display())]
-    File {
-        operation: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { operation: &'static str, path: PathBuf, source: io::Error },
     /// The readiness socket failed.
     #[error("cannot create the daemon's readiness socket")]
     NotifySocket(#[source] io::Error),
     /// The binary cannot be run.
     #[error("cannot run {exe}", exe = .exe.display())]
-    Spawn {
-        exe: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Spawn { exe: PathBuf, source: io::Error },
     /// The daemon exited before it was ready.
     #[error("it exited with {status}: {log_tail} (log: {log})", log = .log.display())]
     Exited {

@@ -59,11 +59,7 @@ pub enum SystemdError {
     },
     /// A unit's file cannot be written or removed.
     #[error("cannot change the unit {path}", path = .path.display())]
-    Write {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Write { path: PathBuf, source: io::Error },
 }
 
 /// Whether systemd is process 1.

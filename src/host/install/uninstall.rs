@@ -77,11 +77,7 @@ pub enum UninstallError {
     #[error(transparent)]
     Systemd(#[from] SystemdError),
     #[error("cannot remove {path}", path = .path.display())]
-    File {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
 }
 
 /// What [`uninstall`] did with the binary.

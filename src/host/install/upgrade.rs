@@ -49,12 +49,7 @@ const VERSION_PREFIX: &str = "skep version ";
 pub enum UpgradeError {
     /// A file operation failed.
     #[error("cannot {operation} {path}", path = .path.display())]
-    File {
-        operation: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { operation: &'static str, path: PathBuf, source: io::Error },
     /// The file is not skep, or is built for another architecture.
     #[error("{path} is not a skep binary for this host: {reason}", path = .path.display())]
     NotSkep { path: PathBuf, reason: String },
@@ -83,20 +78,10 @@ pub enum UpgradeError {
     Signals(#[source] io::Error),
     /// The new binary did not become ready and was rolled back.
     #[error("skep {new} did not become ready; rolled back to skep {old}")]
-    RolledBack {
-        new: String,
-        old: String,
-        #[source]
-        source: InstalledError,
-    },
+    RolledBack { new: String, old: String, source: InstalledError },
     /// Neither the new nor the restored binary became ready.
     #[error("skep {new} did not become ready; skep {old} was restored but does not start either")]
-    RollbackFailed {
-        new: String,
-        old: String,
-        #[source]
-        source: InstalledError,
-    },
+    RollbackFailed { new: String, old: String, source: InstalledError },
 }
 
 /// The versions before and after.

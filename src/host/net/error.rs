@@ -16,20 +16,12 @@ use crate::host::netlink::NetlinkError;
 pub enum NetError {
     /// A netlink request for a task failed.
     #[error("cannot set up the network of task {task}")]
-    Task {
-        task: TaskId,
-        #[source]
-        source: NetlinkError,
-    },
+    Task { task: TaskId, source: NetlinkError },
     /// A netlink request for the host's interfaces or routes failed.
     #[error("cannot examine or change the host's network")]
     Host(#[source] NetlinkError),
     #[error("cannot handle the namespace of task {task}")]
-    Netns {
-        task: TaskId,
-        #[source]
-        source: NetnsError,
-    },
+    Netns { task: TaskId, source: NetnsError },
     #[error("cannot change the packet rules")]
     Nft(#[source] NftError),
     #[error("cannot change the host's firewall")]
@@ -38,12 +30,7 @@ pub enum NetError {
     Sysctl(#[source] SysctlError),
     /// A directory or file under the exec root.
     #[error("cannot {operation} {path}", path = .path.display())]
-    File {
-        operation: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { operation: &'static str, path: PathBuf, source: io::Error },
     /// The kernel lacks veth support.
     #[error("the kernel has no veth support (run: modprobe veth, or build it with CONFIG_VETH)")]
     NoVeth,
@@ -69,9 +56,5 @@ pub enum NetError {
     Watch(#[source] io::Error),
     /// Cannot spawn the namespace helper thread.
     #[error("cannot start a thread for the namespace of task {task}")]
-    Thread {
-        task: TaskId,
-        #[source]
-        source: io::Error,
-    },
+    Thread { task: TaskId, source: io::Error },
 }

@@ -35,7 +35,6 @@ const PIN_MOUNTS_MAX: usize = 16;
 pub struct NetnsError {
     operation: &'static str,
     path: PathBuf,
-    #[source]
     source: io::Error,
 }
 

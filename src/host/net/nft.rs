@@ -22,11 +22,7 @@ pub enum NftError {
     Missing,
     /// The program cannot be run.
     #[error("cannot run {path}", path = .path.display())]
-    Run {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Run { path: PathBuf, source: io::Error },
     /// The program timed out and was killed.
     #[error("nft did not {operation} within {} s and was killed", .timeout.as_secs())]
     Timeout { operation: String, timeout: Duration },

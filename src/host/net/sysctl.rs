@@ -9,7 +9,6 @@ use std::{fs, io};
 pub struct SysctlError {
     operation: &'static str,
     path: PathBuf,
-    #[source]
     source: io::Error,
 }
 

@@ -61,17 +61,9 @@ pub enum NetlinkError {
     #[error("cannot open a netlink socket")]
     Open(#[source] io::Error),
     #[error("cannot send the netlink request to {operation}")]
-    Send {
-        operation: String,
-        #[source]
-        source: io::Error,
-    },
+    Send { operation: String, source: io::Error },
     #[error("no response from the kernel to: {operation}")]
-    Receive {
-        operation: String,
-        #[source]
-        source: io::Error,
-    },
+    Receive { operation: String, source: io::Error },
     /// The kernel rejected the request.
     #[error("cannot {operation}{}", explain(.explanation))]
     Refused {
@@ -79,7 +71,6 @@ pub enum NetlinkError {
         /// The extended ACK message, if any.
         explanation: Option<String>,
         /// The error number.
-        #[source]
         source: io::Error,
     },
 }

@@ -42,7 +42,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct CgroupHomeError {
     operation: &'static str,
     path: PathBuf,
-    #[source]
     source: io::Error,
 }
 

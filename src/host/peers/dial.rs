@@ -57,18 +57,10 @@ pub enum DialError {
     ConnectTimeout { address: SocketAddr },
     /// The connection was refused, or there is no route.
     #[error("cannot connect to {address} (is a manager running there?)")]
-    Connect {
-        address: SocketAddr,
-        #[source]
-        source: io::Error,
-    },
+    Connect { address: SocketAddr, source: io::Error },
     /// The peer does not speak the node protocol.
     #[error("the server at {address} is not a manager of a skep swarm")]
-    NotANode {
-        address: SocketAddr,
-        #[source]
-        source: io::Error,
-    },
+    NotANode { address: SocketAddr, source: io::Error },
     /// The peer accepted the connection but did not respond in time.
     #[error("{address} accepted the connection but did not respond in time")]
     ResponseTimeout { address: SocketAddr },
@@ -95,26 +87,13 @@ pub enum DialError {
     Refused { address: SocketAddr, refusal: Refusal },
     /// The connection broke.
     #[error("the call to {address} failed")]
-    Connection {
-        address: SocketAddr,
-        #[source]
-        source: ConnectionError,
-    },
+    Connection { address: SocketAddr, source: ConnectionError },
     /// A key or a certificate cannot be used.
     #[error("the call to {address} failed")]
-    Pki {
-        address: SocketAddr,
-        #[source]
-        source: PkiError,
-    },
+    Pki { address: SocketAddr, source: PkiError },
     /// A call through a relay failed.
     #[error("cannot reach node {node} through the relay at {address}")]
-    Relayed {
-        address: SocketAddr,
-        node: NodeId,
-        #[source]
-        source: RelayError,
-    },
+    Relayed { address: SocketAddr, node: NodeId, source: RelayError },
 }
 
 impl Endpoint {

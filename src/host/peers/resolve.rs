@@ -21,11 +21,7 @@ pub(crate) enum ResolveError {
     InvalidAddress(String),
     /// The lookup failed.
     #[error("cannot find a machine named {name}")]
-    LookupFailed {
-        name: String,
-        #[source]
-        source: io::Error,
-    },
+    LookupFailed { name: String, source: io::Error },
 }
 
 /// Resolves `host`, `host:port` or an IP address. The port defaults to [`PORT`]. Returns at least

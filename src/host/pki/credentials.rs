@@ -37,11 +37,7 @@ pub enum CredentialsError {
     StateFile(#[from] StateFileError),
     /// The file is intact, but its key, certificate and roots do not match.
     #[error("{} holds no certificate of this node", path.display())]
-    Unusable {
-        path: PathBuf,
-        #[source]
-        source: PkiError,
-    },
+    Unusable { path: PathBuf, source: PkiError },
     /// The private key is sealed, and no available secret decrypts it.
     #[error("the key in {} is sealed, and node/vault is missing or does not decrypt it", path.display())]
     Sealed { path: PathBuf },

@@ -16,26 +16,13 @@ pub(super) const RUNC_ADVICE: &str = "if your distribution has no newer package,
 pub enum RuntimeError {
     /// A file operation.
     #[error("cannot {operation} {path:?}")]
-    File {
-        operation: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { operation: &'static str, path: PathBuf, source: io::Error },
     /// A system call without a path.
     #[error("cannot {operation}")]
-    System {
-        operation: &'static str,
-        #[source]
-        source: nix::errno::Errno,
-    },
+    System { operation: &'static str, source: nix::errno::Errno },
     /// runc is missing or cannot be executed.
     #[error("cannot run {path:?} (install the package runc)")]
-    NoRunc {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    NoRunc { path: PathBuf, source: io::Error },
     /// runc is too old.
     #[error("runc {found} is too old: {minimum} or newer is needed ({RUNC_ADVICE})")]
     OldRunc {

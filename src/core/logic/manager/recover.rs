@@ -50,7 +50,6 @@ pub enum RecoverError {
     Snapshot {
         /// Its last index.
         index: u64,
-        #[source]
         source: SnapshotError,
     },
     /// The log is invalid.
