@@ -131,3 +131,14 @@ impl Fatal {
         Self { operation: operation.into(), source: None }
     }
 }
+
+/// Turns an error into a [`Fatal`] that names the failed operation.
+pub(crate) trait OrFatal<T> {
+    fn or_fatal(self, operation: impl Into<String>) -> Result<T, Fatal>;
+}
+
+impl<T, E: std::error::Error + Send + Sync + 'static> OrFatal<T> for Result<T, E> {
+    fn or_fatal(self, operation: impl Into<String>) -> Result<T, Fatal> {
+        self.map_err(|error| Fatal::new(operation, error))
+    }
+}

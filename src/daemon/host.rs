@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::config::Config;
-use super::error::Fatal;
+use super::error::{Fatal, OrFatal};
 use super::event_log::EventLog;
 use super::images::Fetcher;
 use super::node_info::{self, HostInfo};
@@ -73,10 +73,8 @@ impl Host {
                 .map_err(|err| Fatal::new(format!("cannot lock the {what} root"), err))
         };
         let locks = [lock("data", data.path())?, lock("exec", exec.path())?];
-        let cgroups = cgroup_home::enter(data.path())
-            .map_err(|err| Fatal::new("cannot set up the cgroups", err))?;
-        let exe = std::env::current_exe()
-            .map_err(|err| Fatal::new("cannot find the path of this executable", err))?;
+        let cgroups = cgroup_home::enter(data.path()).or_fatal("cannot set up the cgroups")?;
+        let exe = std::env::current_exe().or_fatal("cannot find the path of this executable")?;
         let socket = options.socket().map_err(Fatal::message)?;
         let runtime = Runtime::open(RuntimeConfig {
             data_root: data.path().to_owned(),
@@ -86,7 +84,7 @@ impl Host {
             runc: PathBuf::from("runc"),
             exe: exe.clone(),
         })
-        .map_err(|err| Fatal::new("cannot use runc", err))?;
+        .or_fatal("cannot use runc")?;
         let info = node_info::read(options, &runtime);
         let images = Arc::new(open_images(config, &data, &info)?);
         let net = Net::open(NetConfig {
@@ -94,9 +92,9 @@ impl Host {
             exec_root: exec.path().to_owned(),
             allow_transit: options.ip_forward_no_drop,
         })
-        .map_err(|err| Fatal::new("cannot set up networking", err))?;
+        .or_fatal("cannot set up networking")?;
         let net = Arc::new(net);
-        net.watch_table().map_err(|err| Fatal::new("cannot monitor the nftables rules", err))?;
+        net.watch_table().or_fatal("cannot monitor the nftables rules")?;
         let proxy_config = DataplaneConfig {
             exec_root: exec.path().to_owned(),
             data_root: Some(data.path().to_owned()),
@@ -134,7 +132,7 @@ impl Host {
             }
             read => read,
         };
-        managers.map_err(|err| Fatal::new("cannot read the manager addresses", err))
+        managers.or_fatal("cannot read the manager addresses")
     }
 
     /// Whether the directory of the Raft log has any file.
@@ -157,10 +155,8 @@ impl Host {
 }
 
 fn prepare_roots(options: &Options) -> Result<(DataRoot, ExecRoot), Fatal> {
-    let data = DataRoot::prepare(&options.data_root)
-        .map_err(|err| Fatal::new("cannot use the data root", err))?;
-    let exec = ExecRoot::prepare(&options.exec_root)
-        .map_err(|err| Fatal::new("cannot use the exec root", err))?;
+    let data = DataRoot::prepare(&options.data_root).or_fatal("cannot use the data root")?;
+    let exec = ExecRoot::prepare(&options.exec_root).or_fatal("cannot use the exec root")?;
     if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
         return Err(Fatal::message(
             "the data root and the exec root must be different directories",
@@ -179,12 +175,12 @@ fn open_images(config: &Config, data: &DataRoot, info: &HostInfo) -> Result<Imag
         ..RegistryConfig::default()
     };
     ImageStore::open(&data.images(), platform(&info.description.platform), registry)
-        .map_err(|err| Fatal::new("cannot open the image store", err))
+        .or_fatal("cannot open the image store")
 }
 
 /// A seed for a state machine's random number generator.
 pub(crate) fn random_seed() -> Result<[u8; 32], Fatal> {
-    entropy::bytes32().map_err(|err| Fatal::new("cannot read the system's entropy", err))
+    entropy::bytes32().or_fatal("cannot read the system's entropy")
 }
 
 /// Removes the contents of a directory.
@@ -211,8 +207,7 @@ fn arm_failpoint(options: &Options) -> Result<(), Fatal> {
 /// Identifies this executable, so that a proxy from a different build is replaced.
 fn build_id(exe: &std::path::Path) -> Result<String, Fatal> {
     use std::os::unix::fs::MetadataExt;
-    let file =
-        std::fs::metadata(exe).map_err(|err| Fatal::new("cannot stat this executable", err))?;
+    let file = std::fs::metadata(exe).or_fatal("cannot stat this executable")?;
     Ok(format!(
         "{}-{}-{}.{}",
         env!("CARGO_PKG_VERSION"),

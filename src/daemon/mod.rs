@@ -66,6 +66,7 @@ use self::options::Options;
 use self::storage::damage::Remedy;
 use self::storage::identity::Identity;
 use crate::base::error_chain;
+use crate::daemon::error::OrFatal;
 use crate::host::{install, os};
 
 /// Capacity of the event queue. When it is full, internal threads block and API requests fail as
@@ -122,12 +123,11 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
     let options = &config.options;
     log_err!(warn, os::process::raise_nofile_limit(), "cannot raise the limit of open files");
     os::code_lock::lock_used_code();
-    lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
+    lifecycle::signals::block().or_fatal("cannot block signals")?;
     let host = Arc::new(Host::open(config)?);
     let mut metrics_listener = bind_metrics(options)?;
     let (sender, events) = async_channel::bounded(EVENTS_MAX);
-    lifecycle::signals::watch(sender.clone())
-        .map_err(|err| Fatal::new("cannot wait for signals", err))?;
+    lifecycle::signals::watch(sender.clone()).or_fatal("cannot wait for signals")?;
     let shared = Arc::new(Shared::new(Arc::clone(&host), sender));
     image_gc::install(&host, &shared);
     let socket = &host.socket;
@@ -142,8 +142,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
         if api.is_none() {
             let handle = Handle::new(Arc::clone(&shared));
             if let Some(listener) = metrics_listener.take() {
-                start_metrics(listener, handle.clone())
-                    .map_err(|err| Fatal::new("cannot serve metrics", err))?;
+                start_metrics(listener, handle.clone()).or_fatal("cannot serve metrics")?;
             }
             api = Some(start_api(handle, socket, &options.exec_root.join("api.sock"))?);
             install::upgrade::clean_up_interrupted();

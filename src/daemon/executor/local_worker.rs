@@ -12,7 +12,7 @@ use super::proxy_client::ProxyClient;
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Span, Time};
-use crate::daemon::error::Fatal;
+use crate::daemon::error::{Fatal, OrFatal};
 use crate::daemon::event_log::EventLog;
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::sink::Sink;
@@ -58,7 +58,7 @@ impl LocalWorker {
         events: Sink<ExecutorEvent>,
         stored_task: impl Fn(TaskId) -> Option<Task>,
     ) -> Result<Self, Fatal> {
-        let boot_id = clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?;
+        let boot_id = clock::boot_id().or_fatal("cannot read the boot id")?;
         let runner = Arc::new(ActionRunner::new(host, boot_id));
         let now = host.clock.now();
         let claims = host.runtime.volumes().load_claims(node, &host.data.node());
@@ -97,10 +97,10 @@ impl LocalWorker {
         queue.push(Input::Tick);
         let proxy =
             ProxyClient::start(host.proxy_config.clone(), Arc::clone(&host.net), events.clone())
-                .map_err(|err| Fatal::new("cannot start the proxy thread", err))?;
+                .or_fatal("cannot start the proxy thread")?;
         let host_watch = Arc::clone(&runner.host_settings)
             .watch(proxy.address_notifier())
-            .map_err(|err| Fatal::new("cannot start the thread that watches the host", err))?;
+            .or_fatal("cannot start the thread that watches the host")?;
         let executor = Executor {
             clock: host.clock,
             actions: ActionPool::new(runner, unrecorded, events),

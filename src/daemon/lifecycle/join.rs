@@ -149,7 +149,7 @@ impl Host {
         self.clear_raft_log().map_err(RequestError::host)?;
         node_files::write_managers(&self.data, &issued.managers).map_err(RequestError::host)?;
         let gossip = StoredGossip { keys: issued.gossip_keys.clone(), ..StoredGossip::default() };
-        node_files::write_gossip(&self.data, &gossip).map_err(RequestError::host)?;
+        node_files::write_gossip(&self.data, &gossip, true).map_err(RequestError::host)?;
         issued.credentials.write(self.data.path(), None).map_err(RequestError::host)?;
         self.persist_identity(node_identity)
     }

@@ -21,7 +21,7 @@ use async_channel::Receiver;
 
 use self::enter::SwarmEntry;
 use self::locked::{LockedNode, Outcome};
-use super::error::{Fatal, RequestError, reply};
+use super::error::{Fatal, OrFatal, RequestError, reply};
 use super::event::Event;
 use super::event_loop::{EventLoop, Exit, Threads};
 use super::executor::local_worker::LocalWorker;
@@ -207,5 +207,5 @@ impl Lifecycle<'_> {
 }
 
 fn load_vault(host: &Host) -> Result<VaultStatus, Fatal> {
-    Vault::load(&host.data).map_err(|err| Fatal::new("cannot read the keys of this node", err))
+    Vault::load(&host.data).or_fatal("cannot read the keys of this node")
 }

@@ -7,7 +7,7 @@
 
 use crate::base::error_chain;
 use crate::base::id::NodeId;
-use crate::daemon::error::{Fatal, RequestError};
+use crate::daemon::error::{Fatal, OrFatal, RequestError};
 use crate::daemon::host::Host;
 use crate::daemon::requests::{InitRequest, RestoreRequest};
 use crate::daemon::security::{autolock, certificates};
@@ -80,13 +80,13 @@ fn write_state(
     let unlock_key = autolock::unlock_key(store)?;
     let write = || -> Result<Vault, Fatal> {
         // An interrupted join may have left credentials of another cluster.
-        node_files::remove(&host.data).map_err(|err| Fatal::new("cannot remove old keys", err))?;
+        node_files::remove(&host.data).or_fatal("cannot remove old keys")?;
         let VaultStatus::Open(vault) = super::load_vault(host)? else {
             return Err(Fatal::message("found locked keys from another swarm"));
         };
         if let Some(key) = &unlock_key {
             let locked = vault.set_autolock(super::enter::INITIAL_VERSION, Some(key));
-            locked.map_err(|err| Fatal::new("cannot lock this node's keys", err))?;
+            locked.or_fatal("cannot lock this node's keys")?;
         }
         write_manager(host, store, node, credentials, &vault)?;
         Ok(vault)
@@ -101,17 +101,17 @@ fn write_manager(
     credentials: &Credentials,
     vault: &Vault,
 ) -> Result<(), Fatal> {
-    let state = store.snapshot().map_err(|err| Fatal::new("cannot encode the state", err))?;
-    let snapshot = codec::to_snapshot(&Members::sole(node), &state)
-        .map_err(|err| Fatal::new("cannot encode the state", err))?;
+    let state = store.snapshot().or_fatal("cannot encode the state")?;
+    let snapshot =
+        codec::to_snapshot(&Members::sole(node), &state).or_fatal("cannot encode the state")?;
     let mut wal = log_thread::open(&host.data, node, vault)?.wal;
     if let Some(cluster) = store.cluster() {
         wal.set_feature_level(cluster.feature_level);
     }
     let saved = wal.save_snapshot(store.index(), TERM, &snapshot);
-    saved.map_err(|err| Fatal::new("cannot persist the state", err))?;
+    saved.or_fatal("cannot persist the state")?;
     let persisted = vault.persist_credentials(credentials);
-    persisted.map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
+    persisted.or_fatal("cannot persist this node's certificate")?;
     log::warn!("restored the swarm from a backup; this node is its only manager");
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::base::error_chain;
-use crate::daemon::error::Fatal;
+use crate::daemon::error::{Fatal, OrFatal};
 use crate::daemon::event_loop::{EventLoop, NodeConfig, Threads};
 use crate::daemon::executor::local_worker::LocalWorker;
 use crate::daemon::handle::Shared;
@@ -80,7 +80,7 @@ impl UnlockedState {
                     issue_credentials(host, identity, manager.store(), &problem)?;
                 vault
                     .persist_credentials(&credentials)
-                    .map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
+                    .or_fatal("cannot persist this node's certificate")?;
                 (credentials, bootstrap_ca, Some(manager))
             }
         };
@@ -187,7 +187,7 @@ fn start_rpc(
     let endpoint = Endpoint::new(&credentials, trust, Clocks::default()).map_err(failed)?;
     let (identity, description) = (&config.identity, host.info.description.clone());
     wire::encode_description(&description, FEATURE_LEVEL)
-        .map_err(|err| Fatal::new("cannot encode this node's description", err))?;
+        .or_fatal("cannot encode this node's description")?;
     let listen = identity.listen.parse().map_err(|err| {
         Fatal::new(format!("cannot listen at {}", identity.listen), std::io::Error::other(err))
     })?;

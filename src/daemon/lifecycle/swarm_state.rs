@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use crate::base::error_chain;
 use crate::base::id::{ClusterId, NodeId};
-use crate::daemon::error::{Fatal, RequestError};
+use crate::daemon::error::{Fatal, OrFatal, RequestError};
 use crate::daemon::host::{Host, empty_dir};
 use crate::daemon::requests::{InitRequest, check_certificate_lifetime};
 use crate::daemon::storage::damage::Remedy;
@@ -53,8 +53,7 @@ impl Host {
     /// Removes the tasks of a node that was reset without a `leave`. Their anonymous volumes stay,
     /// as [`Remedy::ResetNode`] promises.
     fn remove_tasks_but_not_volumes(&self) -> Result<(), Fatal> {
-        let tasks = records::task_ids(&self.data)
-            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
+        let tasks = records::task_ids(&self.data).or_fatal("cannot list the task directories")?;
         for task in tasks {
             self.runtime
                 .clean(task)
@@ -116,30 +115,27 @@ impl Host {
         // Flush pending writes so that none lands after the removal.
         self.state_writer.flush();
         self.mesh_cache().remove();
-        self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
-        let tasks = records::task_ids(&self.data)
-            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
+        self.sealed.clear().or_fatal("cannot remove the sealed secrets")?;
+        let tasks = records::task_ids(&self.data).or_fatal("cannot list the task directories")?;
         for task in tasks {
             self.runtime
                 .remove(task)
                 .map_err(|err| Fatal::new(format!("cannot remove task {task}"), err))?;
         }
         let running = Dataplane::connect(self.proxy_config.clone());
-        if let Some(dataplane) = running.map_err(|err| Fatal::new("cannot reach the proxy", err))? {
-            dataplane.shutdown(false).map_err(|err| Fatal::new("cannot stop the proxy", err))?;
+        if let Some(dataplane) = running.or_fatal("cannot reach the proxy")? {
+            dataplane.shutdown(false).or_fatal("cannot stop the proxy")?;
         }
-        self.net.teardown_all().map_err(|err| Fatal::new("cannot remove the network", err))?;
+        self.net.teardown_all().or_fatal("cannot remove the network")?;
         self.runtime.purge();
         self.runtime.volumes().forget_claims(&self.data.node());
         for dir in [self.data.raft(), self.data.tasks()] {
             empty_dir(&dir)?;
         }
-        records::remove_fence(&self.data)
-            .map_err(|err| Fatal::new("cannot remove the fence", err))?;
-        node_files::remove(&self.data)
-            .map_err(|err| Fatal::new("cannot remove the certificate", err))?;
+        records::remove_fence(&self.data).or_fatal("cannot remove the fence")?;
+        node_files::remove(&self.data).or_fatal("cannot remove the certificate")?;
         // Removed last, because without it the node is not in a swarm.
         crate::host::disk::state_file::remove(&Identity::path(self.data.path()))
-            .map_err(|err| Fatal::new("cannot remove the identity", err))
+            .or_fatal("cannot remove the identity")
     }
 }

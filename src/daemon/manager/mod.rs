@@ -10,7 +10,7 @@ use smol::Task;
 
 use crate::base::error_chain;
 use crate::base::time::Span;
-use crate::daemon::error::Fatal;
+use crate::daemon::error::{Fatal, OrFatal};
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::security::autolock;
 use crate::daemon::sink::Sink;
@@ -161,12 +161,12 @@ impl Files {
             timing: Timing::default(),
         };
         let manager = Manager::new(config, recovered, host.clock.now())
-            .map_err(|err| Fatal::new("cannot decode the Raft log", err))?;
+            .or_fatal("cannot decode the Raft log")?;
         if let Some(problem) = lost_writes.filter(|_| manager.raft().is_sole_voter()) {
             return Err(Remedy::for_log(&host.data, identity.node).refuse(&host.data, problem));
         }
         let log = LogThread::start(wal, host.data.raft(), events.clone())
-            .map_err(|err| Fatal::new("cannot start the log thread", err))?;
+            .or_fatal("cannot start the log thread")?;
         Ok((manager, log))
     }
 }

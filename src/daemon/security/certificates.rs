@@ -2,7 +2,7 @@
 
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::{Span, Wall};
-use crate::daemon::error::Fatal;
+use crate::daemon::error::{Fatal, OrFatal};
 use crate::host::os::{clock, entropy};
 use crate::host::pki::{Authority, Credentials, NodeKey, PkiError, Root, SigningRequest};
 use crate::logic::security::trust::{StoredTrust, TrustRecord};
@@ -78,8 +78,7 @@ pub(crate) fn bootstrap_credentials(
 
 /// Issues the credentials of a restored cluster's manager, with the CA in its store.
 pub(crate) fn restored_credentials(store: &Store, node: NodeId) -> Result<Credentials, Fatal> {
-    let stored =
-        StoredTrust::read(store, None).map_err(|err| Fatal::new("its CA is invalid", err))?;
+    let stored = StoredTrust::read(store, None).or_fatal("its CA is invalid")?;
     let stored = stored.ok_or_else(|| Fatal::message("it holds no CA"))?;
     let issue = || {
         let (record, key) = (parse_trust(stored)?, NodeKey::generate()?);
@@ -87,7 +86,7 @@ pub(crate) fn restored_credentials(store: &Store, node: NodeId) -> Result<Creden
         let roots = record.trust().roots.iter().cloned().map(Root::parse);
         Credentials::new(key, certificate, roots.collect::<Result<_, _>>()?, clock::wall())
     };
-    issue().map_err(|err| Fatal::new("its CA cannot issue a certificate", err))
+    issue().or_fatal("its CA cannot issue a certificate")
 }
 
 #[cfg(test)]

@@ -86,10 +86,10 @@ pub(crate) struct Persist {
 /// The event loop's handle to the log thread. Dropping it lets the thread drain its queue and exit.
 #[derive(Debug)]
 pub(crate) struct LogThread {
-    requests: Option<Sender<LogRequest>>,
+    requests: Sender<LogRequest>,
     feature_level: u32,
     has_headroom: bool,
-    thread: Option<JoinHandle<()>>,
+    thread: JoinHandle<()>,
 }
 
 impl LogThread {
@@ -99,19 +99,12 @@ impl LogThread {
             .name("log".to_owned())
             .stack_size(256 << 10)
             .spawn(move || run(wal, &dir, &queue, &events))?;
-        Ok(Self {
-            requests: Some(requests),
-            feature_level: 0,
-            has_headroom: false,
-            thread: Some(thread),
-        })
+        Ok(Self { requests, feature_level: 0, has_headroom: false, thread })
     }
 
     /// Queues a request. The result arrives as a [`LogEvent`].
     pub(crate) fn send(&self, request: LogRequest) {
-        if let Some(requests) = &self.requests
-            && requests.send(request).is_err()
-        {
+        if self.requests.send(request).is_err() {
             log::error!("the Raft log thread has exited; no further write can be acknowledged");
         }
     }
@@ -130,11 +123,9 @@ impl LogThread {
     }
 
     /// Waits until everything queued is written.
-    pub(crate) fn stop(mut self) {
-        self.requests = None;
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
+    pub(crate) fn stop(self) {
+        drop(self.requests);
+        if self.thread.join().is_err() {
             log::error!("the Raft log thread panicked");
         }
     }

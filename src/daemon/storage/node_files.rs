@@ -70,16 +70,13 @@ pub(crate) fn read_gossip(data: &DataRoot) -> Result<StoredGossip, StateFileErro
 }
 
 /// Persists the gossip keys and peer addresses.
-pub(crate) fn write_gossip(data: &DataRoot, stored: &StoredGossip) -> Result<(), StateFileError> {
-    state_file::write(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, stored)
-}
-
-/// Like [`write_gossip`] but without syncing, for when only addresses changed.
-pub(crate) fn write_gossip_unsynced(
+pub(crate) fn write_gossip(
     data: &DataRoot,
     stored: &StoredGossip,
+    sync: bool,
 ) -> Result<(), StateFileError> {
-    state_file::write_unsynced(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, stored)
+    let write = if sync { state_file::write } else { state_file::write_unsynced };
+    write(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, stored)
 }
 
 fn virtual_ips_path(data: &DataRoot) -> PathBuf {

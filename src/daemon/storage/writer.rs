@@ -54,10 +54,7 @@ impl StateWriter {
     }
 
     pub(crate) fn queue_gossip(&self, state: StoredGossip, new_keys: bool) {
-        let write: Write = Box::new(move |data, sync| match sync {
-            true => node_files::write_gossip(data, &state),
-            false => node_files::write_gossip_unsynced(data, &state),
-        });
+        let write: Write = Box::new(move |data, sync| node_files::write_gossip(data, &state, sync));
         self.queue("the gossip state", new_keys, write);
     }
 

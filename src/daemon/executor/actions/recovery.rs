@@ -8,7 +8,7 @@ use super::{ActionRunner, to_exit};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::base::id::TaskId;
-use crate::daemon::error::Fatal;
+use crate::daemon::error::{Fatal, OrFatal};
 use crate::daemon::executor::health;
 use crate::daemon::storage::records::{self, TaskRecord};
 use crate::host::runtime::{DiscoveredState, RuntimeError};
@@ -35,11 +35,10 @@ impl ActionRunner {
         &self,
         stored_task: impl Fn(TaskId) -> Option<Task>,
     ) -> Result<RecoveredTasks, Fatal> {
-        let task_ids = records::task_ids(&self.data)
-            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
-        let mut states = self
-            .container_states()
-            .map_err(|err| Fatal::new("cannot read the state of the containers", err))?;
+        let task_ids =
+            records::task_ids(&self.data).or_fatal("cannot list the task directories")?;
+        let mut states =
+            self.container_states().or_fatal("cannot read the state of the containers")?;
         let fence = records::read_fence(&self.data).unwrap_or_else(|err| {
             log::error!(
                 "{}: using the newest fencing token in the task records",
