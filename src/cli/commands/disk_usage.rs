@@ -21,51 +21,27 @@ use crate::model::image::reference::strip_digest;
 const SUMMARY: Listing<'_> = Listing {
     table: "{{.Type}}\t{{.TotalCount}}\t{{.Active}}\t{{.Size}}\t{{.Reclaimable}}",
     quiet: "",
-    headings: &[
-        ("Type", "TYPE"),
-        ("TotalCount", "TOTAL"),
-        ("Active", "ACTIVE"),
-        ("Size", "SIZE"),
-        ("Reclaimable", "RECLAIMABLE"),
-    ],
+    headings: &[("TotalCount", "TOTAL")],
 };
 
 const IMAGES: Listing<'_> = Listing {
     table: "{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}\t{{.SharedSize}}\t\
             {{.UniqueSize}}\t{{.Containers}}",
     quiet: "",
-    headings: &[
-        ("Repository", "REPOSITORY"),
-        ("Tag", "TAG"),
-        ("ID", "IMAGE ID"),
-        ("CreatedSince", "CREATED"),
-        ("Size", "SIZE"),
-        ("SharedSize", "SHARED SIZE"),
-        ("UniqueSize", "UNIQUE SIZE"),
-        ("Containers", "CONTAINERS"),
-    ],
+    headings: &[("ID", "IMAGE ID"), ("CreatedSince", "CREATED")],
 };
 
 const CONTAINERS: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Image}}\t{{.Command}}\t{{.LocalVolumes}}\t{{.Size}}\t{{.RunningFor}}\t\
             {{.Status}}\t{{.Names}}",
     quiet: "",
-    headings: &[
-        ("ID", "CONTAINER ID"),
-        ("Image", "IMAGE"),
-        ("Command", "COMMAND"),
-        ("LocalVolumes", "LOCAL VOLUMES"),
-        ("Size", "SIZE"),
-        ("RunningFor", "CREATED"),
-        ("Status", "STATUS"),
-        ("Names", "NAMES"),
-    ],
+    headings: &[("ID", "CONTAINER ID"), ("RunningFor", "CREATED")],
 };
 
 const VOLUMES: Listing<'_> = Listing {
     table: "{{.Name}}\t{{.Links}}\t{{.Size}}",
     quiet: "",
-    headings: &[("Name", "VOLUME NAME"), ("Links", "LINKS"), ("Size", "SIZE")],
+    headings: &[("Name", "VOLUME NAME")],
 };
 
 /// Docker's width of the command column.

@@ -22,9 +22,6 @@ const LISTING: Listing<'_> = Listing {
     quiet: "{{.ID}}",
     headings: &[
         ("ID", "NETWORK ID"),
-        ("Name", "NAME"),
-        ("Driver", "DRIVER"),
-        ("Scope", "SCOPE"),
         ("IPv4", "IPV4"),
         ("IPv6", "IPV6"),
         ("Internal", "INTERNAL"),

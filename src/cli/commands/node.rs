@@ -26,16 +26,7 @@ use crate::model::engine::task::{LocalTasks, Task};
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}} {{if .Self}}*{{else}} {{end}}\t{{.Hostname}}\t{{.Status}}\t{{.Availability}}\t{{.ManagerStatus}}\t{{.EngineVersion}}",
     quiet: "{{.ID}}",
-    headings: &[
-        ("ID", "ID"),
-        ("Self", ""),
-        ("Hostname", "HOSTNAME"),
-        ("Status", "STATUS"),
-        ("Availability", "AVAILABILITY"),
-        ("ManagerStatus", "MANAGER STATUS"),
-        ("EngineVersion", "ENGINE VERSION"),
-        ("TLSStatus", "TLS STATUS"),
-    ],
+    headings: &[("Self", ""), ("TLSStatus", "TLS STATUS")],
 };
 
 /// Runs one command.

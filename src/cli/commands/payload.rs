@@ -23,8 +23,6 @@ const SECRETS: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Driver}}\t{{.CreatedAt}}\t{{.UpdatedAt}}",
     quiet: "{{.ID}}",
     headings: &[
-        ("ID", "ID"),
-        ("Name", "NAME"),
         ("Driver", "DRIVER"),
         ("CreatedAt", "CREATED"),
         ("UpdatedAt", "UPDATED"),

@@ -26,16 +26,7 @@ const WAITING_ERROR_CHARS_MAX: usize = 160;
 pub(crate) const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}\t{{.Ports}}",
     quiet: "{{.ID}}",
-    headings: &[
-        ("ID", "ID"),
-        ("Name", "NAME"),
-        ("Image", "IMAGE"),
-        ("Node", "NODE"),
-        ("DesiredState", "DESIRED STATE"),
-        ("CurrentState", "CURRENT STATE"),
-        ("Error", "ERROR"),
-        ("Ports", "PORTS"),
-    ],
+    headings: &[],
 };
 
 /// Resolves service and node ids to names, with one request per id.

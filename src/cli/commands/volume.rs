@@ -27,7 +27,6 @@ pub(super) const LISTING: Listing<'_> = Listing {
     table: "{{.Driver}}\t{{.Name}}",
     quiet: "{{.Name}}",
     headings: &[
-        ("Driver", "DRIVER"),
         ("Name", "VOLUME NAME"),
         ("Mountpoint", "MOUNTPOINT"),
         ("Scope", "SCOPE"),
@@ -42,11 +41,7 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
     quiet: "{{.Name}}",
     headings: &[
         ("Name", "VOLUME NAME"),
-        ("Node", "NODE"),
         ("NodeID", "NODE ID"),
-        ("NodeState", "NODE STATE"),
-        ("Claimed", "CLAIMED"),
-        ("Services", "SERVICES"),
         ("MovingTo", "MOVING TO"),
         ("Generation", "GENERATION"),
         ("Problem", "PROBLEM"),

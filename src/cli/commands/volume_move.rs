@@ -43,13 +43,7 @@ const PROGRESS_TIMEOUT_SECS: u64 = 2;
 const LISTING: Listing<'_> = Listing {
     table: "{{.Volumes}}\t{{.From}}\t{{.To}}\t{{.State}}\t{{.Details}}",
     quiet: "{{.Volumes}}",
-    headings: &[
-        ("Volumes", "VOLUMES"),
-        ("From", "FROM"),
-        ("To", "TO"),
-        ("State", "STATE"),
-        ("Details", "DETAILS"),
-    ],
+    headings: &[],
 };
 
 pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {

@@ -22,7 +22,8 @@ pub(crate) struct Listing<'a> {
     pub table: &'a str,
     /// What `-q` shows of each line.
     pub quiet: &'a str,
-    /// The heading of each column.
+    /// The headings of the fields that `table` does not show, and those that are not the field's
+    /// name in capitals. For example, `DesiredState` in `table` needs no entry for `DESIRED STATE`.
     pub headings: &'a [(&'a str, &'a str)],
 }
 
@@ -57,17 +58,31 @@ impl Listing<'_> {
             columns => unescape(columns),
         };
         let template = Template::parse(&columns)?;
-        let heading: Row = self
-            .headings
-            .iter()
-            .map(|(name, heading)| ((*name).to_owned(), Value::from(*heading)))
-            .collect();
-        let mut all = vec![template.execute(Value::Object(heading), HEADING)?];
+
+        let mut all = vec![template.execute(Value::Object(self.heading_row()), HEADING)?];
         for row in rows {
             all.push(template.execute(escape_strings(Value::Object(row.clone())), ROW)?);
         }
         Ok(table::align(&all))
     }
+
+    fn heading_row(&self) -> Row {
+        let fields = self.table.split("{{.").skip(1).filter_map(|rest| rest.split("}}").next());
+        let derived = fields.map(|field| (field, default_heading(field)));
+        let listed = self.headings.iter().map(|(field, heading)| (*field, (*heading).to_owned()));
+        derived.chain(listed).map(|(field, heading)| (field.to_owned(), heading.into())).collect()
+    }
+}
+
+/// The words of a field's name, in capitals.
+fn default_heading(field: &str) -> String {
+    let mut heading = field.to_owned();
+    for (at, _) in field.rmatch_indices(char::is_uppercase) {
+        if field[..at].ends_with(char::is_lowercase) {
+            heading.insert(at, ' ');
+        }
+    }
+    heading.to_uppercase()
 }
 
 fn render_lines(template: &Template, rows: &[Row]) -> Result<Vec<String>, CliError> {

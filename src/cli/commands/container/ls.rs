@@ -16,18 +16,12 @@ const LISTING: Listing<'_> = Listing {
     quiet: "{{.ID}}",
     headings: &[
         ("ID", "CONTAINER ID"),
-        ("Image", "IMAGE"),
-        ("Command", "COMMAND"),
         ("CreatedAt", "CREATED AT"),
         ("RunningFor", "CREATED"),
         ("State", "STATE"),
-        ("Status", "STATUS"),
-        ("Ports", "PORTS"),
-        ("Names", "NAMES"),
         ("Labels", "LABELS"),
         ("Mounts", "MOUNTS"),
         ("Networks", "NETWORKS"),
-        ("Node", "NODE"),
     ],
 };
 

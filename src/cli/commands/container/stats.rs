@@ -22,14 +22,11 @@ const LISTING: Listing<'_> = Listing {
     headings: &[
         ("Container", "CONTAINER"),
         ("ID", "CONTAINER ID"),
-        ("Name", "NAME"),
         ("CPUPerc", "CPU %"),
         ("MemUsage", "MEM USAGE / LIMIT"),
         ("MemPerc", "MEM %"),
         ("NetIO", "NET I/O"),
         ("BlockIO", "BLOCK I/O"),
-        ("PIDs", "PIDS"),
-        ("Node", "NODE"),
     ],
 };
 

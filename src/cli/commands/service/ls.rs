@@ -13,14 +13,7 @@ use crate::model::image::reference::strip_digest;
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}",
     quiet: "{{.ID}}",
-    headings: &[
-        ("ID", "ID"),
-        ("Name", "NAME"),
-        ("Mode", "MODE"),
-        ("Replicas", "REPLICAS"),
-        ("Image", "IMAGE"),
-        ("Ports", "PORTS"),
-    ],
+    headings: &[],
 };
 
 /// Lists services.

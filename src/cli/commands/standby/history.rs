@@ -21,7 +21,7 @@ const COPY_TIMEOUT_SECS: u64 = 24 * 3_600;
 const LISTING: Listing<'_> = Listing {
     table: "{{.Time}}\t{{.Age}}\t{{.Size}}\t{{.Reason}}",
     quiet: "{{.Time}}",
-    headings: &[("Time", "TIME"), ("Age", "AGE"), ("Size", "SIZE"), ("Reason", "REASON")],
+    headings: &[],
 };
 
 /// The restore points that one node has.
