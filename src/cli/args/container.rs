@@ -2,41 +2,33 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::group::command_group;
 use crate::cli::parse::value::{self, Filter};
 
-/// Manage the containers of tasks on any node
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "container")]
-pub struct Container {
-    #[argh(subcommand)]
-    pub command: ContainerCommand,
-}
-
-/// Subcommands of `container`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-#[allow(clippy::large_enum_variant, reason = "one value per run; argh cannot box")]
-pub enum ContainerCommand {
-    Attach(Attach),
-    Cp(super::cp::Cp),
-    Create(super::run::Create),
-    Exec(super::exec::Exec),
-    Inspect(Inspect),
-    Kill(Kill),
-    Logs(Logs),
-    Ls(Ls),
-    Pause(Pause),
-    Port(Port),
-    Prune(Prune),
-    Restart(Restart),
-    Rm(Rm),
-    Run(super::run::Run),
-    Start(Start),
-    Stats(super::usage::Stats),
-    Stop(Stop),
-    Top(super::usage::Top),
-    Unpause(Unpause),
-    Wait(Wait),
+command_group! {
+    /// Manage the containers of tasks on any node
+    Container = "container", ContainerCommand {
+        Attach(Attach),
+        Cp(super::cp::Cp),
+        Create(super::run::Create),
+        Exec(super::exec::Exec),
+        Inspect(Inspect),
+        Kill(Kill),
+        Logs(Logs),
+        Ls(Ls),
+        Pause(Pause),
+        Port(Port),
+        Prune(Prune),
+        Restart(Restart),
+        Rm(Rm),
+        Run(super::run::Run),
+        Start(Start),
+        Stats(super::usage::Stats),
+        Stop(Stop),
+        Top(super::usage::Top),
+        Unpause(Unpause),
+        Wait(Wait),
+    }
 }
 
 /// Display detailed information on objects of any type

@@ -2,29 +2,22 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::group::command_group;
 use crate::cli::parse::value::{self, Filter};
 
-/// Manage images
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "image")]
-pub struct Image {
-    #[argh(subcommand)]
-    pub command: ImageCommand,
-}
-
-/// Subcommands of `image`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum ImageCommand {
-    History(History),
-    Inspect(Inspect),
-    Load(Load),
-    Ls(Ls),
-    Prune(Prune),
-    Pull(Pull),
-    Rm(Rm),
-    Save(Save),
-    Tag(Tag),
+command_group! {
+    /// Manage images
+    Image = "image", ImageCommand {
+        History(History),
+        Inspect(Inspect),
+        Load(Load),
+        Ls(Ls),
+        Prune(Prune),
+        Pull(Pull),
+        Rm(Rm),
+        Save(Save),
+        Tag(Tag),
+    }
 }
 
 /// Show the history of an image

@@ -14,6 +14,7 @@ pub mod create;
 pub mod dashboard;
 pub mod exec;
 mod flatten;
+mod group;
 pub mod help;
 pub mod host;
 pub mod image;

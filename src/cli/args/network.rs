@@ -2,25 +2,18 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::group::command_group;
 use crate::cli::parse::value::{self, Filter};
 
-/// Manage networks
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "network")]
-pub struct Network {
-    #[argh(subcommand)]
-    pub command: NetworkCommand,
-}
-
-/// Subcommands of `network`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum NetworkCommand {
-    Create(Create),
-    Inspect(Inspect),
-    Ls(Ls),
-    Prune(Prune),
-    Rm(Rm),
+command_group! {
+    /// Manage networks
+    Network = "network", NetworkCommand {
+        Create(Create),
+        Inspect(Inspect),
+        Ls(Ls),
+        Prune(Prune),
+        Rm(Rm),
+    }
 }
 
 /// Create a network

@@ -3,28 +3,21 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::flatten::flatten;
+use super::group::command_group;
 use super::task_list::TaskListFlags;
 use crate::cli::parse::value::{self, Filter};
 
-/// Manage Swarm nodes
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "node")]
-pub struct Node {
-    #[argh(subcommand)]
-    pub command: NodeCommand,
-}
-
-/// Subcommands of `node`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum NodeCommand {
-    Demote(Demote),
-    Inspect(Inspect),
-    Ls(Ls),
-    Promote(Promote),
-    Ps(Ps),
-    Rm(Rm),
-    Update(Update),
+command_group! {
+    /// Manage Swarm nodes
+    Node = "node", NodeCommand {
+        Demote(Demote),
+        Inspect(Inspect),
+        Ls(Ls),
+        Promote(Promote),
+        Ps(Ps),
+        Rm(Rm),
+        Update(Update),
+    }
 }
 
 /// Demote one or more nodes from manager in the swarm

@@ -2,24 +2,17 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::group::command_group;
 use crate::cli::parse::value::{self, Filter};
 
-/// Manage secrets
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "secret")]
-pub struct Secret {
-    #[argh(subcommand)]
-    pub command: SecretCommand,
-}
-
-/// Subcommands of `secret`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum SecretCommand {
-    Create(SecretCreate),
-    Inspect(SecretInspect),
-    Ls(SecretLs),
-    Rm(SecretRm),
+command_group! {
+    /// Manage secrets
+    Secret = "secret", SecretCommand {
+        Create(SecretCreate),
+        Inspect(SecretInspect),
+        Ls(SecretLs),
+        Rm(SecretRm),
+    }
 }
 
 /// Create a secret from a file or STDIN as content
@@ -78,22 +71,14 @@ pub struct SecretRm {
     pub names: Vec<String>,
 }
 
-/// Manage configs
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "config")]
-pub struct Config {
-    #[argh(subcommand)]
-    pub command: ConfigCommand,
-}
-
-/// Subcommands of `config`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum ConfigCommand {
-    Create(ConfigCreate),
-    Inspect(ConfigInspect),
-    Ls(ConfigLs),
-    Rm(ConfigRm),
+command_group! {
+    /// Manage configs
+    Config = "config", ConfigCommand {
+        Create(ConfigCreate),
+        Inspect(ConfigInspect),
+        Ls(ConfigLs),
+        Rm(ConfigRm),
+    }
 }
 
 /// Create a config from a file or STDIN

@@ -4,33 +4,25 @@ use argh::{ArgsInfo, FromArgs};
 
 use super::create::Create;
 use super::flatten::flatten;
+use super::group::command_group;
 use super::task_list::TaskListFlags;
 use super::update::Update;
 use crate::cli::parse::value::{self, Filter};
 
-/// Manage Swarm services
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "service")]
-pub struct Service {
-    #[argh(subcommand)]
-    pub command: ServiceCommand,
-}
-
-/// Subcommands of `service`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-#[allow(clippy::large_enum_variant, reason = "one value per run; argh cannot box")]
-pub enum ServiceCommand {
-    Create(Create),
-    Inspect(Inspect),
-    Logs(Logs),
-    Ls(Ls),
-    Ps(Ps),
-    Rm(Rm),
-    Rollback(Rollback),
-    Run(Run),
-    Scale(Scale),
-    Update(Update),
+command_group! {
+    /// Manage Swarm services
+    Service = "service", ServiceCommand {
+        Create(Create),
+        Inspect(Inspect),
+        Logs(Logs),
+        Ls(Ls),
+        Ps(Ps),
+        Rm(Rm),
+        Rollback(Rollback),
+        Run(Run),
+        Scale(Scale),
+        Update(Update),
+    }
 }
 
 /// Display detailed information on one or more services

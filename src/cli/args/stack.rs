@@ -3,29 +3,22 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::flatten::flatten;
+use super::group::command_group;
 use super::task_list::TaskListFlags;
 use crate::cli::parse::value::{self, Filter};
 use crate::compose::stack::ResolveImage;
 
-/// Manage stacks
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "stack")]
-pub struct Stack {
-    #[argh(subcommand)]
-    pub command: StackCommand,
-}
-
-/// Subcommands of `stack`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum StackCommand {
-    Config(Config),
-    Deploy(Deploy),
-    Logs(Logs),
-    Ls(Ls),
-    Ps(Ps),
-    Rm(Rm),
-    Services(Services),
+command_group! {
+    /// Manage stacks
+    Stack = "stack", StackCommand {
+        Config(Config),
+        Deploy(Deploy),
+        Logs(Logs),
+        Ls(Ls),
+        Ps(Ps),
+        Rm(Rm),
+        Services(Services),
+    }
 }
 
 /// Print the Compose files after merging and interpolation

@@ -2,23 +2,16 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::group::command_group;
 use crate::cli::parse::value;
 
-/// Manage the copies of volumes that other nodes keep
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "standby")]
-pub struct Standby {
-    #[argh(subcommand)]
-    pub command: StandbyCommand,
-}
-
-/// Subcommands of `volume standby`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum StandbyCommand {
-    Add(Add),
-    Ls(Ls),
-    Rm(Rm),
+command_group! {
+    /// Manage the copies of volumes that other nodes keep
+    Standby = "standby", StandbyCommand {
+        Add(Add),
+        Ls(Ls),
+        Rm(Rm),
+    }
 }
 
 /// Keep a copy of a volume or bind source on another node, or change the settings of that copy

@@ -1,28 +1,21 @@
 //! `ca`, `init`, `join`, `join-token`, `leave`, `unlock`, `unlock-key`, `update` and their Docker names
 //! below `swarm`.
 
+use super::group::command_group;
 use argh::{ArgsInfo, FromArgs};
 
-/// Manage Swarm
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "swarm")]
-pub struct Swarm {
-    #[argh(subcommand)]
-    pub command: SwarmCommand,
-}
-
-/// Subcommands of `swarm`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum SwarmCommand {
-    Ca(Ca),
-    Init(Init),
-    Join(Join),
-    JoinToken(JoinToken),
-    Leave(Leave),
-    Unlock(Unlock),
-    UnlockKey(UnlockKey),
-    Update(Update),
+command_group! {
+    /// Manage Swarm
+    Swarm = "swarm", SwarmCommand {
+        Ca(Ca),
+        Init(Init),
+        Join(Join),
+        JoinToken(JoinToken),
+        Leave(Leave),
+        Unlock(Unlock),
+        UnlockKey(UnlockKey),
+        Update(Update),
+    }
 }
 
 /// Initialize a swarm

@@ -2,6 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::group::command_group;
 use crate::cli::parse::value::{self, Filter};
 
 /// Start the daemon in the foreground
@@ -25,24 +26,16 @@ pub struct Demo {
     pub name: Option<String>,
 }
 
-/// Manage skep
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "system")]
-pub struct System {
-    #[argh(subcommand)]
-    pub command: SystemCommand,
-}
-
-/// Subcommands of `system`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum SystemCommand {
-    Df(Df),
-    DialStdio(DialStdio),
-    Events(Events),
-    Info(Info),
-    Prune(Prune),
-    Shutdown(Shutdown),
+command_group! {
+    /// Manage skep
+    System = "system", SystemCommand {
+        Df(Df),
+        DialStdio(DialStdio),
+        Events(Events),
+        Info(Info),
+        Prune(Prune),
+        Shutdown(Shutdown),
+    }
 }
 
 /// Connect standard input and output to the daemon's socket (used by ssh:// hosts)

@@ -2,34 +2,27 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::group::command_group;
 use super::standby::{History, Promote, Restore, Standby};
 use crate::cli::parse::value::{self, Filter};
 
-/// Manage volumes
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "volume")]
-pub struct Volume {
-    #[argh(subcommand)]
-    pub command: VolumeCommand,
-}
-
-/// Subcommands of `volume`.
-#[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand)]
-pub enum VolumeCommand {
-    Create(Create),
-    Export(Export),
-    History(History),
-    Import(Import),
-    Inspect(Inspect),
-    Ls(Ls),
-    Move(Move),
-    Promote(Promote),
-    Prune(Prune),
-    Release(Release),
-    Restore(Restore),
-    Rm(Rm),
-    Standby(Standby),
+command_group! {
+    /// Manage volumes
+    Volume = "volume", VolumeCommand {
+        Create(Create),
+        Export(Export),
+        History(History),
+        Import(Import),
+        Inspect(Inspect),
+        Ls(Ls),
+        Move(Move),
+        Promote(Promote),
+        Prune(Prune),
+        Release(Release),
+        Restore(Restore),
+        Rm(Rm),
+        Standby(Standby),
+    }
 }
 
 /// Create a volume
