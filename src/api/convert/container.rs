@@ -5,7 +5,7 @@ use crate::model::engine::task as task_json;
 use crate::model::engine::{Driver, Labels};
 use crate::model::service::{
     ContainerSpec, Health, Mount, MountKind, OnDisconnect, Placement, Propagation, Resources,
-    RestartCondition, RestartPolicy, TaskSpec,
+    RestartPolicy, TaskSpec,
 };
 
 use super::{container_options, int, nanos, node, payload};

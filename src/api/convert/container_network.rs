@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::network::mac_address;
-use super::service;
 use crate::base::collections::BTreeMap;
 use crate::logic::worker::Container;
 use crate::model::compose_labels::{EXPOSE, parse_ports};

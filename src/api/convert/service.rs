@@ -10,8 +10,7 @@ use crate::model::engine::{Empty, Version, service as json};
 use crate::model::node::NodeState;
 use crate::model::protocol::route::Source;
 use crate::model::service::{
-    EndpointMode, FailureAction, Mode, Port, Protocol, PublishMode, Service, ServiceSpec,
-    UpdateConfig, UpdateOrder, UpdateStatus,
+    Mode, Port, PublishMode, Service, ServiceSpec, UpdateConfig, UpdateStatus,
 };
 use crate::model::task::{Address, TaskState};
 

@@ -1,7 +1,5 @@
 //! Backups, restores and the plan of a takeover. Their bodies are the store's snapshot, in plaintext.
 
-use std::io::Read;
-
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;

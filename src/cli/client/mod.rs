@@ -14,7 +14,6 @@ mod ssh_session;
 mod ssh_target;
 pub(crate) mod standbys;
 
-use std::fmt;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;

@@ -1,7 +1,5 @@
 //! Secrets and configs, and the references through which containers mount them as files.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::as_written::AsWritten;

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::{Handle, SwarmState};

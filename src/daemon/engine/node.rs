@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::diagnosis::Diagnosis;
 use super::images::Images;
 use super::upgrade::Upgrader;
-use crate::base::error_chain;
 use crate::daemon::error::RequestError;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::handle::Handle;

@@ -135,6 +135,7 @@ impl Files {
                 }
             }
             StorageJob::DeleteLog => {
+                // Not fatal: the log is also cleared before the next one is created.
                 log_err_chain!(warn, self.host.clear_raft_log());
                 let result = self.vault.disable_after_demotion();
                 log_err_chain!(error, result, "cannot store this node's keys unlocked");

@@ -524,7 +524,7 @@ impl Shared {
     /// Sends a request to the event loop and waits for its response. Fails if the loop drops it.
     async fn ask<T>(
         &self,
-        request: impl FnOnce(async_channel::Sender<T>) -> RpcEvent,
+        request: impl FnOnce(Sender<T>) -> RpcEvent,
     ) -> Result<T, async_channel::RecvError> {
         let (responder, response) = async_channel::bounded(1);
         self.send_event(request(responder)).await;

@@ -70,6 +70,7 @@ pub(crate) fn read_gossip(data: &DataRoot) -> Result<StoredGossip, StateFileErro
 }
 
 /// Persists the gossip keys and peer addresses.
+/// `sync` may be false if only addresses have changed.
 pub(crate) fn write_gossip(
     data: &DataRoot,
     stored: &StoredGossip,

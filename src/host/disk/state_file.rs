@@ -7,7 +7,7 @@
 //! one writer at a time. The content is not encrypted, so this is not for secrets.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 

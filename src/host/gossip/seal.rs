@@ -11,8 +11,6 @@
 //! counter only increases. This relies on neither a clock nor a file: boards have no real-time
 //! clock, and an SD card restored from a backup would repeat counters.
 
-use std::fmt;
-
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::{digest, hkdf};
 

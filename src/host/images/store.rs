@@ -24,7 +24,6 @@ use super::registry::RegistryConfig;
 use super::roots::Roots;
 use super::unresponsive::Unresponsive;
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::error_chain;
 use crate::base::sync::Mutex;
 use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;

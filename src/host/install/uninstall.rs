@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
 
-use crate::base::error_chain;
 use crate::base::io_error;
 use crate::base::io_error::if_exists;
 use crate::host::disk::lock;

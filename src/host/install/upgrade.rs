@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::base::error_chain;
 use crate::base::io_error::ignore_not_found;
 use crate::host::install::installed::{InstalledError, RunningDaemon};
 use crate::host::install::systemd;

@@ -11,7 +11,7 @@ use nix::libc::{
 
 use super::message::Request;
 use super::route::INET;
-use super::{CREATE, EXCLUSIVE, Result, Socket};
+use super::{Result, Socket};
 
 /// Rule attributes (`FRA_*`) and the rule action (`FR_ACT_TO_TBL`).
 pub(super) const RULE_PRIORITY: u16 = 6;

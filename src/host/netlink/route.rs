@@ -10,7 +10,7 @@ use nix::libc::{
 };
 
 use super::message::{Request, Response, attributes};
-use super::{CREATE, EXCLUSIVE, Link, Mac, REPLACE, Result, Socket};
+use super::{CREATE, Link, Mac, REPLACE, Result, Socket};
 use crate::model::network::Subnet;
 
 /// `AF_INET` as the single byte used in message headers.

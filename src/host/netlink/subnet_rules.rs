@@ -11,7 +11,7 @@ use nix::libc::{RT_TABLE_MAIN, RTM_DELRULE, RTM_GETRULE, RTM_NEWRULE, RTPROT_KER
 use super::delivery::{RULE_PRIORITY, RULE_PROTOCOL, TO_TABLE};
 use super::message::{Request, Response, attributes};
 use super::route::INET;
-use super::{CREATE, EXCLUSIVE, Result, Socket};
+use super::{Result, Socket};
 use crate::model::network::Subnet;
 
 /// `FRA_DST` and `FRA_SUPPRESS_PREFIXLEN`.

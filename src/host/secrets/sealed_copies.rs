@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
 
-use crate::base::error_chain;
 use crate::base::io_error::ignore_not_found;
 use crate::base::sync::Mutex;
 use crate::host::disk::FileError;

@@ -3,7 +3,6 @@
 //! rustls has no buffers in this mode, so an idle connection holds only its keys and the peer's
 //! certificate.
 
-use std::fmt;
 use std::sync::Arc;
 
 use rustls::client::UnbufferedClientConnection;

@@ -1,7 +1,5 @@
 //! `service create`: builds a `ServiceSpec` from flags, sends it and waits for convergence.
 
-use std::path::{Component, Path};
-
 use super::flags::{self, labels};
 use super::{health, lists, payloads, progress, update};
 use crate::cli::args::create::Create;

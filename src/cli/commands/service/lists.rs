@@ -6,7 +6,7 @@
 use crate::cli::input::environment;
 use crate::cli::parse::port::Removal;
 use crate::model::engine::Labels;
-use crate::model::engine::container_spec::{DeviceMapping, Mount, Privileges, Ulimit};
+use crate::model::engine::container_spec::Privileges;
 use crate::model::engine::service::PortConfig;
 use crate::model::engine::task::{DiscreteGenericResource, GenericResource};
 use crate::model::resource::Generic;
@@ -188,6 +188,7 @@ pub(crate) fn hosts(list: &mut Vec<String>, remove: &[String], add: &[String]) {
 mod tests {
     use super::*;
     use crate::cli::parse::port;
+    use crate::model::engine::container_spec::Mount;
 
     fn texts(list: &[&str]) -> Vec<String> {
         list.iter().map(|text| (*text).to_owned()).collect()

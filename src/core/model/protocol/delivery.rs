@@ -2,7 +2,6 @@
 //!
 //! **Invariant:** `Debug` never shows their data.
 
-use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,6 @@
 //! Remote task logs: serves this node's logs to managers and requests logs from other nodes.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use async_channel::Sender;

@@ -1,7 +1,6 @@
 //! Reads CA certificates and client certificates from PEM files and `certs.d` directories.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
