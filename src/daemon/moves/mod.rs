@@ -51,26 +51,20 @@ impl MoveExecutor {
     pub(crate) fn start_move(&mut self, operation: Operation) -> Option<NodeInput> {
         let (id, events) = (operation.id, self.events.clone());
         let finished = move |result| NodeInput::Move(Input::Finished { id, result });
-        let is_started = self.start(
-            id,
-            Box::new(move |links, is_wanted| {
-                finished(perform(links, operation, is_wanted, &events))
-            }),
-        );
-        (!is_started).then(|| finished(Err(Failure::Interrupted)))
+        let work: Work = Box::new(move |links, is_wanted| {
+            finished(perform(links, operation, is_wanted, &events))
+        });
+        (!self.start(id, work)).then(|| finished(Err(Failure::Interrupted)))
     }
 
     /// Like [`Self::start_move`].
     pub(crate) fn start_standby(&mut self, operation: standby_io::Operation) -> Option<NodeInput> {
         let id = operation.id;
         let finished = move |result| NodeInput::Standby(standby_io::Input::Finished { id, result });
-        let is_started = self.start(
-            id,
-            Box::new(move |links, is_wanted| {
-                finished(standby::perform(links, &operation, is_wanted))
-            }),
-        );
-        (!is_started).then(|| finished(Err(Failure::Interrupted)))
+        let work: Work = Box::new(move |links, is_wanted| {
+            finished(standby::perform(links, &operation, is_wanted))
+        });
+        (!self.start(id, work)).then(|| finished(Err(Failure::Interrupted)))
     }
 
     fn start(&mut self, id: u64, work: Work) -> bool {

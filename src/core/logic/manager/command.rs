@@ -285,6 +285,11 @@ impl Manager {
         Ok(None)
     }
 
+    /// Writes a new object, unless its ID is taken.
+    pub(super) fn create(&mut self, request: Request, object: Object) -> CommandOutcome {
+        self.put(request, Precondition::Absent(object.id()), object)
+    }
+
     /// Removes one object that is at this version.
     pub(super) fn remove(
         &mut self,

@@ -50,8 +50,7 @@ impl Manager {
             as_written: spec.as_written,
             ..defaults
         };
-        let absent = Precondition::Absent(ObjectId::Network(id));
-        self.put(request, absent, Object::Network(Box::new(network)))
+        self.create(request, Object::Network(Box::new(network)))
     }
 
     fn check_new_network(&self, spec: &NetworkSpec) -> Result<(), CommandError> {

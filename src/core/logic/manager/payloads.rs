@@ -21,11 +21,7 @@ impl Manager {
         let Payload { name, labels, data, templating, as_written } = new;
         let secret =
             Secret { id, meta: Meta::default(), name, labels, data, templating, as_written };
-        self.put(
-            request,
-            Precondition::Absent(ObjectId::Secret(id)),
-            Object::Secret(Box::new(secret)),
-        )
+        self.create(request, Object::Secret(Box::new(secret)))
     }
 
     pub(super) fn create_config(&mut self, request: Request, new: Payload) -> CommandOutcome {
@@ -37,11 +33,7 @@ impl Manager {
         let Payload { name, labels, data, templating, as_written } = new;
         let config =
             Config { id, meta: Meta::default(), name, labels, data, templating, as_written };
-        self.put(
-            request,
-            Precondition::Absent(ObjectId::Config(id)),
-            Object::Config(Box::new(config)),
-        )
+        self.create(request, Object::Config(Box::new(config)))
     }
 
     pub(super) fn label_secret(
