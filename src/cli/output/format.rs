@@ -270,17 +270,21 @@ fn new_line(out: &mut String, depth: usize) {
 mod tests {
     use super::*;
 
-    const LISTING: Listing<'_> = Listing {
-        table: "{{.ID}}\t{{.Name}}",
-        quiet: "{{.ID}}",
-        headings: &[("ID", "ID"), ("Name", "NAME"), ("Label", "")],
-    };
+    const LISTING: Listing<'_> =
+        Listing { table: "{{.ID}}\t{{.Name}}", quiet: "{{.ID}}", headings: &[("Label", "")] };
 
     fn render(format: Option<&str>, quiet: bool) -> String {
         let labels = Labels::from([("com.a.my-tier".to_owned(), "x,y=z".to_owned())]);
         let line = row([("ID", "1".to_owned()), ("Name", "web".to_owned())]);
         let rows = [with_labels(line, &labels)];
         LISTING.render(&rows, format, quiet).unwrap_or_else(|error| error.to_string())
+    }
+
+    #[test]
+    fn derives_headings_unless_they_are_listed() {
+        let table = "{{.NodeID}}\t{{.DesiredState}}\t{{.CPUPerc}}";
+        let listing = Listing { table, quiet: "", headings: &[("CPUPerc", "CPU %")] };
+        assert_eq!(listing.render(&[], None, false).unwrap(), "NODE ID   DESIRED STATE   CPU %\n");
     }
 
     #[test]

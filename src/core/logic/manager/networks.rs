@@ -7,7 +7,6 @@ use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
 use crate::base::id::NetworkId;
 use crate::logic::allocator::{self, AddressError, subnets};
-use crate::model::entry::Precondition;
 use crate::model::name::Name;
 use crate::model::network::{GWBRIDGE, Network, NetworkSpec, PREDEFINED, Subnet};
 use crate::model::object::{Object, ObjectId};

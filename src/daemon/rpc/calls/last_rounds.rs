@@ -70,8 +70,6 @@ pub(super) async fn serve(
 }
 
 async fn ask_coordinator(shared: &Shared, node: NodeId, token: u64) -> Result<bool, Refusal> {
-    shared
-        .ask(|responder| RpcEvent::LastRounds { node, token, responder })
-        .await
-        .unwrap_or_else(|_| Err(shared.not_leader()))
+    let request = |responder| RpcEvent::LastRounds { node, token, responder };
+    shared.ask(request).await.unwrap_or_else(|_| Err(shared.not_leader()))
 }

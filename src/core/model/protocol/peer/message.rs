@@ -35,9 +35,12 @@ const FRAME_VERSION: u16 = 1;
 macro_rules! messages {
     (
         typed { $(
-            $(#[$t_doc:meta])* $typed:ident($payload:ty) = $t_kind:ident($t_id:literal), $t_max:ident;
+            $(#[$t_doc:meta])*
+            $typed:ident($payload:ty) = $t_kind:ident($t_id:literal), $t_max:ident;
         )* }
-        opaque { $($(#[$o_doc:meta])* $opaque:ident = $o_kind:ident($o_id:literal), $o_max:ident;)* }
+        opaque { $(
+            $(#[$o_doc:meta])* $opaque:ident = $o_kind:ident($o_id:literal), $o_max:ident;
+        )* }
         empty { $($(#[$e_doc:meta])* $empty:ident = $e_kind:ident($e_id:literal), $e_max:ident;)* }
     ) => {
         impl Kind {
