@@ -2,6 +2,7 @@
 
 use std::sync::mpsc::SyncSender;
 
+use crate::base::error_chain;
 use crate::logic::manager::io::CommandError;
 use crate::model::error_code::CodedError;
 
@@ -102,12 +103,18 @@ pub enum RequestError {
     Stopping,
 }
 
+impl RequestError {
+    /// A failure on this host, described with all its causes.
+    pub(crate) fn host(error: impl std::error::Error) -> Self {
+        Self::Host(error_chain::format(&error))
+    }
+}
+
 /// A fatal error. It is printed with its causes once, when the daemon exits.
 #[derive(Debug, thiserror::Error)]
 #[error("{operation}")]
 pub struct Fatal {
     operation: String,
-    #[source]
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -122,5 +129,16 @@ impl Fatal {
 
     pub(crate) fn message(operation: impl Into<String>) -> Self {
         Self { operation: operation.into(), source: None }
+    }
+}
+
+/// Turns an error into a [`Fatal`] that names the failed operation.
+pub(crate) trait OrFatal<T> {
+    fn or_fatal(self, operation: impl Into<String>) -> Result<T, Fatal>;
+}
+
+impl<T, E: std::error::Error + Send + Sync + 'static> OrFatal<T> for Result<T, E> {
+    fn or_fatal(self, operation: impl Into<String>) -> Result<T, Fatal> {
+        self.map_err(|error| Fatal::new(operation, error))
     }
 }

@@ -270,7 +270,7 @@ pub(super) fn distribution(
     Ok(Reply::json(&convert::image::distribution(&manifest)))
 }
 
-fn reference(text: &str) -> Result<Reference, ApiError> {
+pub(super) fn reference(text: &str) -> Result<Reference, ApiError> {
     Reference::parse(text).map_err(|bad| ApiError::invalid(bad.to_string()))
 }
 
@@ -302,7 +302,7 @@ impl ProgressWriter<'_> {
             error_detail: Some(ErrorDetail {
                 code: 0,
                 message: error.message.clone(),
-                skep_code: error.code.name().to_owned(),
+                skep_code: error.code.as_str().to_owned(),
             }),
             error: error.message.clone(),
             ..ProgressMessage::default()

@@ -31,7 +31,7 @@ pub(super) fn list(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiErro
         node::lookup(&view, name_or_id).map(|node| node.id)
     })?;
     for state in filters.values("desired-state") {
-        if !STATES.iter().any(|known| known.as_str() == state.to_ascii_lowercase()) {
+        if TaskState::from_name(&state.to_ascii_lowercase()).is_none() {
             return Err(ApiError::invalid(format!("invalid filter 'desired-state=[{state}]'")));
         }
     }
@@ -76,23 +76,6 @@ fn shut_down_replaced(mut view: Arc<View>) -> Arc<View> {
     view
 }
 
-const STATES: [TaskState; 14] = [
-    TaskState::New,
-    TaskState::Pending,
-    TaskState::Assigned,
-    TaskState::Accepted,
-    TaskState::Preparing,
-    TaskState::Ready,
-    TaskState::Starting,
-    TaskState::Running,
-    TaskState::Complete,
-    TaskState::Shutdown,
-    TaskState::Failed,
-    TaskState::Rejected,
-    TaskState::Remove,
-    TaskState::Orphaned,
-];
-
 /// Resolves a filter's values to IDs.
 fn resolve_ids<T>(
     filters: &Filters,
@@ -105,14 +88,9 @@ fn resolve_ids<T>(
 /// `GET /tasks/{id}`.
 pub(super) fn inspect(api: &Api, name_or_id: &str) -> Result<Reply, ApiError> {
     let view = shut_down_replaced(api.engine.view()?);
-    let mut task = convert::task::task(lookup(&view, name_or_id)?, &view);
+    let mut task = convert::task::task(lookup_in(&view.tasks, name_or_id)?, &view);
     api.pull_progress.annotate(api.engine.as_ref(), &view, std::slice::from_mut(&mut task));
     Ok(Reply::json(&task))
-}
-
-/// Resolves a task by ID, name or ID prefix.
-pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Task, ApiError> {
-    lookup_in(&view.tasks, name_or_id)
 }
 
 /// Like `lookup`, but searches `tasks`.

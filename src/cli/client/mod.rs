@@ -14,7 +14,6 @@ mod ssh_session;
 mod ssh_target;
 pub(crate) mod standbys;
 
-use std::fmt;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -106,15 +105,7 @@ pub struct Response {
     request: String,
 }
 
-impl fmt::Debug for Payload<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::None => "None",
-            Self::Json(_) => "Json",
-            Self::Tar { .. } => "Tar",
-        })
-    }
-}
+impl_debug!(Payload<'_> { .. });
 
 impl Client {
     /// For a host in Docker's form, `unix:///run/skep/skep.sock` or `ssh://pi@node`.

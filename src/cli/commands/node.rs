@@ -3,6 +3,7 @@
 use std::fmt::{self, Write};
 
 use super::managers::RoleChange;
+use super::service::flags::labels;
 use super::tasks::{self, NameResolver};
 use super::volume_move::Evacuation;
 use crate::base::units::{bytes_size, format_cpus};
@@ -25,16 +26,7 @@ use crate::model::engine::task::{LocalTasks, Task};
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}} {{if .Self}}*{{else}} {{end}}\t{{.Hostname}}\t{{.Status}}\t{{.Availability}}\t{{.ManagerStatus}}\t{{.EngineVersion}}",
     quiet: "{{.ID}}",
-    headings: &[
-        ("ID", "ID"),
-        ("Self", ""),
-        ("Hostname", "HOSTNAME"),
-        ("Status", "STATUS"),
-        ("Availability", "AVAILABILITY"),
-        ("ManagerStatus", "MANAGER STATUS"),
-        ("EngineVersion", "ENGINE VERSION"),
-        ("TLSStatus", "TLS STATUS"),
-    ],
+    headings: &[("Self", ""), ("TLSStatus", "TLS STATUS")],
 };
 
 /// Runs one command.
@@ -137,10 +129,7 @@ fn apply_update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         if let Some(availability) = &args.availability {
             availability.clone_into(&mut spec.availability);
         }
-        for label in &args.label_add {
-            let (key, value) = label.split_once('=').unwrap_or((label, ""));
-            spec.labels.insert(key.to_owned(), value.to_owned());
-        }
+        spec.labels.extend(labels(&args.label_add));
         for label in &args.label_rm {
             if spec.labels.remove(label).is_none() {
                 return Err(plain(format!("key {label} doesn't exist in node's labels")));

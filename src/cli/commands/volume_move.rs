@@ -43,13 +43,7 @@ const PROGRESS_TIMEOUT_SECS: u64 = 2;
 const LISTING: Listing<'_> = Listing {
     table: "{{.Volumes}}\t{{.From}}\t{{.To}}\t{{.State}}\t{{.Details}}",
     quiet: "{{.Volumes}}",
-    headings: &[
-        ("Volumes", "VOLUMES"),
-        ("From", "FROM"),
-        ("To", "TO"),
-        ("State", "STATE"),
-        ("Details", "DETAILS"),
-    ],
+    headings: &[],
 };
 
 pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
@@ -235,8 +229,7 @@ fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliEr
     let mut phase_since = Instant::now();
     loop {
         let is_cleanup = matches!(current.phase, Phase::Published | Phase::Aborting);
-        if matches!(current.phase, Phase::Completed | Phase::Failed)
-            || (is_cleanup && phase_since.elapsed() >= CLEANUP_WAIT_MAX)
+        if current.phase.is_finished() || (is_cleanup && phase_since.elapsed() >= CLEANUP_WAIT_MAX)
         {
             drop(bar);
             return report(&current, ctx).map(|()| current);

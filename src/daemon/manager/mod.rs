@@ -10,7 +10,7 @@ use smol::Task;
 
 use crate::base::error_chain;
 use crate::base::time::Span;
-use crate::daemon::error::Fatal;
+use crate::daemon::error::{Fatal, OrFatal};
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::security::autolock;
 use crate::daemon::sink::Sink;
@@ -135,10 +135,8 @@ impl Files {
                 }
             }
             StorageJob::DeleteLog => {
-                if let Err(err) = self.host.clear_raft_log() {
-                    // Not fatal: the log is also cleared before the next one is created.
-                    log::warn!("{}", error_chain::format(&err));
-                }
+                // Not fatal: the log is also cleared before the next one is created.
+                log_err_chain!(warn, self.host.clear_raft_log());
                 let result = self.vault.disable_after_demotion();
                 log_err_chain!(error, result, "cannot store this node's keys unlocked");
                 (StorageResult::LogDeleted, None)
@@ -164,12 +162,12 @@ impl Files {
             timing: Timing::default(),
         };
         let manager = Manager::new(config, recovered, host.clock.now())
-            .map_err(|err| Fatal::new("cannot decode the Raft log", err))?;
+            .or_fatal("cannot decode the Raft log")?;
         if let Some(problem) = lost_writes.filter(|_| manager.raft().is_sole_voter()) {
             return Err(Remedy::for_log(&host.data, identity.node).refuse(&host.data, problem));
         }
         let log = LogThread::start(wal, host.data.raft(), events.clone())
-            .map_err(|err| Fatal::new("cannot start the log thread", err))?;
+            .or_fatal("cannot start the log thread")?;
         Ok((manager, log))
     }
 }

@@ -78,9 +78,8 @@ pub(super) async fn renew(shared: Arc<Shared>) {
 pub(super) async fn persist_credentials(shared: Arc<Shared>) {
     let _guard = shared.writing.lock().await;
     let (vault, to_store) = (shared.vault.clone(), shared.credentials.lock().clone());
-    if let Err(err) = smol::unblock(move || vault.persist_credentials(&to_store)).await {
-        log_chain!(error, err, "cannot persist the swarm's root certificates");
-    }
+    let stored = smol::unblock(move || vault.persist_credentials(&to_store)).await;
+    log_err_chain!(error, stored, "cannot persist the swarm's root certificates");
 }
 
 /// Renews the certificate and returns whether that succeeded. Failures are logged; retrying is up
@@ -109,9 +108,8 @@ async fn renewed(
     let is_leader = shared.directory.lock().is_leader;
     let credentials = if is_leader {
         let csr = key.create_csr()?;
-        let (responder, response_rx) = async_channel::bounded(1);
-        shared.send_event(RpcEvent::RenewRequest { node: shared.node, csr, responder }).await;
-        let renewed = response_rx.recv().await.map_err(|_closed| RenewError::LostLeadership)??;
+        let request = |responder| RpcEvent::RenewRequest { node: shared.node, csr, responder };
+        let renewed = shared.ask(request).await.map_err(|_closed| RenewError::LostLeadership)??;
         let roots = renewed.roots.into_iter().map(Root::parse).collect::<Result<_, _>>()?;
         Credentials::new(key, renewed.certificate, roots, clock::wall())?
     } else {

@@ -24,7 +24,6 @@ use super::registry::RegistryConfig;
 use super::roots::Roots;
 use super::unresponsive::Unresponsive;
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::error_chain;
 use crate::base::sync::Mutex;
 use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;
@@ -138,9 +137,7 @@ impl ImageStore {
         for clean in
             [Inner::keep_unfinished_pulls, Inner::collect_orphans, Inner::remove_replaced_layers]
         {
-            if let Err(e) = clean(&inner) {
-                warn!("{}", error_chain::format(&e));
-            }
+            log_err_chain!(warn, clean(&inner));
         }
         Ok(Self { inner })
     }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
 
-use crate::base::error_chain;
 use crate::base::io_error;
+use crate::base::io_error::if_exists;
 use crate::host::disk::lock;
 use crate::host::install::installed::{self, InstalledError, RunningDaemon};
 use crate::host::install::staging;
@@ -76,11 +76,7 @@ pub enum UninstallError {
     #[error(transparent)]
     Systemd(#[from] SystemdError),
     #[error("cannot remove {path}", path = .path.display())]
-    File {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
 }
 
 /// What [`uninstall`] did with the binary.
@@ -148,9 +144,7 @@ fn teardown_network(data_root: &Path) {
         exec_root: data_root.join("node"),
         allow_transit: false,
     };
-    if let Err(err) = Net::open(config).and_then(|net| net.teardown_all()) {
-        log::warn!("{}", error_chain::format(&err));
-    }
+    log_err_chain!(warn, Net::open(config).and_then(|net| net.teardown_all()));
 }
 
 fn remove_entries(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
@@ -167,11 +161,8 @@ fn remove_entries(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
 /// Detaches all mounts at or below `root/name`: leftover root file systems and namespaces of tasks,
 /// and user mounts, whose content is thereby preserved. Does not follow a symlink.
 fn detach_below(root: &Path, name: &str) -> io::Result<()> {
-    let directory = match fs::canonicalize(root) {
-        Ok(root) => root.join(name),
-        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(err) => return Err(err),
-    };
+    let Some(root) = if_exists(fs::canonicalize(root))? else { return Ok(()) };
+    let directory = root.join(name);
     if fs::symlink_metadata(&directory).is_ok_and(|it| it.is_symlink()) {
         return Ok(());
     }

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::base::error_chain;
 use crate::base::io_error::ignore_not_found;
 use crate::host::install::installed::{InstalledError, RunningDaemon};
 use crate::host::install::systemd;
@@ -49,12 +48,7 @@ const VERSION_PREFIX: &str = "skep version ";
 pub enum UpgradeError {
     /// A file operation failed.
     #[error("cannot {operation} {path}", path = .path.display())]
-    File {
-        operation: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { operation: &'static str, path: PathBuf, source: io::Error },
     /// The file is not skep, or is built for another architecture.
     #[error("{path} is not a skep binary for this host: {reason}", path = .path.display())]
     NotSkep { path: PathBuf, reason: String },
@@ -83,20 +77,10 @@ pub enum UpgradeError {
     Signals(#[source] io::Error),
     /// The new binary did not become ready and was rolled back.
     #[error("skep {new} did not become ready; rolled back to skep {old}")]
-    RolledBack {
-        new: String,
-        old: String,
-        #[source]
-        source: InstalledError,
-    },
+    RolledBack { new: String, old: String, source: InstalledError },
     /// Neither the new nor the restored binary became ready.
     #[error("skep {new} did not become ready; skep {old} was restored but does not start either")]
-    RollbackFailed {
-        new: String,
-        old: String,
-        #[source]
-        source: InstalledError,
-    },
+    RollbackFailed { new: String, old: String, source: InstalledError },
 }
 
 /// The versions before and after.
@@ -157,9 +141,7 @@ pub fn upgrade(
         Ok(versions) => versions,
         Err(error) => {
             // Free the disk space, but return the original error.
-            if let Err(cleanup_error) = remove(&staged) {
-                log::warn!("{}", error_chain::format(&cleanup_error));
-            }
+            log_err_chain!(warn, remove(&staged));
             return Err(error);
         }
     };
@@ -200,9 +182,7 @@ pub(crate) fn clean_up_interrupted() {
         sync_parent_dir(&program).map_err(failed("sync the directory of", &program))?;
         remove(Path::new(MARKER_PATH))
     });
-    if let Err(cleanup_error) = removed {
-        log::warn!("{}", error_chain::format(&cleanup_error));
-    }
+    log_err_chain!(warn, removed);
 }
 
 /// Guard that locks [`MARKER_PATH`] and removes it on drop.
@@ -224,9 +204,7 @@ impl UpgradeMarker {
 
 impl Drop for UpgradeMarker {
     fn drop(&mut self) {
-        if let Err(cleanup_error) = remove(Path::new(MARKER_PATH)) {
-            log::warn!("{}", error_chain::format(&cleanup_error));
-        }
+        log_err_chain!(warn, remove(Path::new(MARKER_PATH)));
     }
 }
 

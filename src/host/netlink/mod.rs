@@ -61,17 +61,9 @@ pub enum NetlinkError {
     #[error("cannot open a netlink socket")]
     Open(#[source] io::Error),
     #[error("cannot send the netlink request to {operation}")]
-    Send {
-        operation: String,
-        #[source]
-        source: io::Error,
-    },
+    Send { operation: String, source: io::Error },
     #[error("no response from the kernel to: {operation}")]
-    Receive {
-        operation: String,
-        #[source]
-        source: io::Error,
-    },
+    Receive { operation: String, source: io::Error },
     /// The kernel rejected the request.
     #[error("cannot {operation}{}", explain(.explanation))]
     Refused {
@@ -79,7 +71,6 @@ pub enum NetlinkError {
         /// The extended ACK message, if any.
         explanation: Option<String>,
         /// The error number.
-        #[source]
         source: io::Error,
     },
 }
@@ -155,6 +146,22 @@ impl Socket {
     fn change(&mut self, operation: &str, mut request: Request, flags: u16) -> Result<()> {
         self.send(operation, &mut request, REQUEST | ACK | flags)?;
         self.receive(operation).map(|_| ())
+    }
+
+    /// Creates an object. Returns false if it exists already.
+    fn create_if_absent(&mut self, operation: &str, request: Request) -> Result<bool> {
+        match self.change(operation, request, CREATE | EXCLUSIVE) {
+            Err(error) if error.is_already_exists() => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
+    /// Deletes an object. Returns false if it does not exist.
+    fn delete_if_present(&mut self, operation: &str, request: Request) -> Result<bool> {
+        match self.change(operation, request, 0) {
+            Err(error) if error.is_not_found() => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 
     /// Requests one object.

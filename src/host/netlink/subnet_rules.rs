@@ -11,7 +11,7 @@ use nix::libc::{RT_TABLE_MAIN, RTM_DELRULE, RTM_GETRULE, RTM_NEWRULE, RTPROT_KER
 use super::delivery::{RULE_PRIORITY, RULE_PROTOCOL, TO_TABLE};
 use super::message::{Request, Response, attributes};
 use super::route::INET;
-use super::{CREATE, EXCLUSIVE, Result, Socket};
+use super::{Result, Socket};
 use crate::model::network::Subnet;
 
 /// `FRA_DST` and `FRA_SUPPRESS_PREFIXLEN`.
@@ -49,19 +49,13 @@ impl Socket {
     /// Idempotent.
     pub(crate) fn add_subnet_rule(&mut self, subnet: Subnet) -> Result<()> {
         let operation = format!("add the routing rule for {subnet}");
-        match self.change(&operation, rule(RTM_NEWRULE, subnet), CREATE | EXCLUSIVE) {
-            Err(error) if error.is_already_exists() => Ok(()),
-            result => result,
-        }
+        self.create_if_absent(&operation, rule(RTM_NEWRULE, subnet)).map(drop)
     }
 
     /// Idempotent.
     pub(crate) fn delete_subnet_rule(&mut self, subnet: Subnet) -> Result<()> {
         let operation = format!("remove the routing rule for {subnet}");
-        match self.change(&operation, rule(RTM_DELRULE, subnet), 0) {
-            Err(error) if error.is_not_found() => Ok(()),
-            result => result,
-        }
+        self.delete_if_present(&operation, rule(RTM_DELRULE, subnet)).map(drop)
     }
 }
 

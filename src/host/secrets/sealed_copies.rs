@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
 
-use crate::base::error_chain;
 use crate::base::io_error::ignore_not_found;
 use crate::base::sync::Mutex;
 use crate::host::disk::FileError;
@@ -65,9 +64,7 @@ impl SealedCopies {
                 }
                 Some(_) | None => {
                     log::warn!("removing the unreadable sealed copy {}", path.display());
-                    if let Err(err) = state_file::remove(&path) {
-                        log::warn!("{}", error_chain::format(&err));
-                    }
+                    log_err_chain!(warn, state_file::remove(&path));
                 }
             }
         }

@@ -3,7 +3,6 @@
 //! rustls has no buffers in this mode, so an idle connection holds only its keys and the peer's
 //! certificate.
 
-use std::fmt;
 use std::sync::Arc;
 
 use rustls::client::UnbufferedClientConnection;
@@ -194,11 +193,4 @@ fn encrypt_step<D>(
     }
 }
 
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Client(_) => "Client",
-            Self::Server(_) => "Server",
-        })
-    }
-}
+impl_debug!(Tls);

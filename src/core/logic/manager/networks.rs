@@ -7,7 +7,6 @@ use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
 use crate::base::id::NetworkId;
 use crate::logic::allocator::{self, AddressError, subnets};
-use crate::model::entry::Precondition;
 use crate::model::name::Name;
 use crate::model::network::{GWBRIDGE, Network, NetworkSpec, PREDEFINED, Subnet};
 use crate::model::object::{Object, ObjectId};
@@ -50,8 +49,7 @@ impl Manager {
             as_written: spec.as_written,
             ..defaults
         };
-        let absent = Precondition::Absent(ObjectId::Network(id));
-        self.put(request, absent, Object::Network(Box::new(network)))
+        self.create(request, Object::Network(Box::new(network)))
     }
 
     fn check_new_network(&self, spec: &NetworkSpec) -> Result<(), CommandError> {

@@ -21,11 +21,7 @@ impl Manager {
         let Payload { name, labels, data, templating, as_written } = new;
         let secret =
             Secret { id, meta: Meta::default(), name, labels, data, templating, as_written };
-        self.put(
-            request,
-            Precondition::Absent(ObjectId::Secret(id)),
-            Object::Secret(Box::new(secret)),
-        )
+        self.create(request, Object::Secret(Box::new(secret)))
     }
 
     pub(super) fn create_config(&mut self, request: Request, new: Payload) -> CommandOutcome {
@@ -37,11 +33,7 @@ impl Manager {
         let Payload { name, labels, data, templating, as_written } = new;
         let config =
             Config { id, meta: Meta::default(), name, labels, data, templating, as_written };
-        self.put(
-            request,
-            Precondition::Absent(ObjectId::Config(id)),
-            Object::Config(Box::new(config)),
-        )
+        self.create(request, Object::Config(Box::new(config)))
     }
 
     pub(super) fn label_secret(
@@ -88,9 +80,7 @@ impl Manager {
 
     /// Checks that the cluster can deliver the container's secrets and configs.
     pub(super) fn check_files(&self, container: &ContainerSpec) -> Result<(), CommandError> {
-        if container.implicit_level() > self.log_level() {
-            return Err(self.level_too_low(container.implicit_level()));
-        }
+        self.require_level(container.implicit_level())?;
         self.leader.planned.check_files(container).map_err(CommandError::Invalid)
     }
 

@@ -2,7 +2,6 @@
 //!
 //! **Invariant:** `Debug` never shows their data.
 
-use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -38,11 +37,7 @@ pub struct Content {
     pub templating: bool,
 }
 
-impl fmt::Debug for Content {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Content(..)")
-    }
-}
+impl_debug!(Content { .. });
 
 /// A set of secrets, configs and credentials.
 pub type Contents = BTreeMap<Key, Content>;

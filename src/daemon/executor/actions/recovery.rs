@@ -8,7 +8,7 @@ use super::{ActionRunner, to_exit};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
 use crate::base::id::TaskId;
-use crate::daemon::error::Fatal;
+use crate::daemon::error::{Fatal, OrFatal};
 use crate::daemon::executor::health;
 use crate::daemon::storage::records::{self, TaskRecord};
 use crate::host::runtime::{DiscoveredState, RuntimeError};
@@ -35,11 +35,10 @@ impl ActionRunner {
         &self,
         stored_task: impl Fn(TaskId) -> Option<Task>,
     ) -> Result<RecoveredTasks, Fatal> {
-        let task_ids = records::task_ids(&self.data)
-            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
-        let mut states = self
-            .container_states()
-            .map_err(|err| Fatal::new("cannot read the state of the containers", err))?;
+        let task_ids =
+            records::task_ids(&self.data).or_fatal("cannot list the task directories")?;
+        let mut states =
+            self.container_states().or_fatal("cannot read the state of the containers")?;
         let fence = records::read_fence(&self.data).unwrap_or_else(|err| {
             log::error!(
                 "{}: using the newest fencing token in the task records",
@@ -87,9 +86,7 @@ impl ActionRunner {
                 recovered.unrecorded.insert(id);
             }
         }
-        if let Err(err) = records::repair_fence(&self.data, recovered.fence) {
-            log::warn!("{}", error_chain::format(&err));
-        }
+        log_err_chain!(warn, records::repair_fence(&self.data, recovered.fence));
         for task in current_tasks(&recovered.tasks) {
             // A task whose record was rebuilt has only the reference of its spec.
             let image = images.get(&task.id).unwrap_or(&task.spec.container.image);
