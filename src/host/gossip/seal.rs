@@ -298,7 +298,10 @@ mod tests {
     #[test]
     fn debug_output_hides_secrets() {
         let keys = Keys { primary: key(258), secondary: Some(key(2)) };
-        assert_eq!(format!("{keys:?}"), "Keys { primary: Key(258), secondary: Some(Key(2)) }");
+        assert_eq!(
+            format!("{keys:?}"),
+            "Keys { primary: Key { number: 258, .. }, secondary: Some(Key { number: 2, .. }) }"
+        );
         assert_eq!(keys.with_tag(2).count(), 2);
         assert_eq!(keys.with_tag(3).count(), 0);
     }
