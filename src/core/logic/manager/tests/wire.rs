@@ -718,12 +718,8 @@ fn level_12_messages() {
     golden.add_command(abort(Cancelled));
     let mut task = sample::task();
     task.spec.container.options.console_size = Some([24, 80]);
-    golden.add(
-        "console-size",
-        &sample::entry(vec![Object::Task(Box::new(task))]),
-        codec::encode_entry,
-        codec::decode_entry,
-    );
+    let entry = sample::entry(vec![Object::Task(Box::new(task)); 2]);
+    golden.add("console-size", &entry, codec::encode_entry, codec::decode_entry);
     let [cancel, plain] = [Cancelled, Other].map(|kind| {
         let request = ForwardedCommand { request: RequestId::new(11), command: abort(kind) };
         wire::encode_command(&request, 11).unwrap()
