@@ -12,7 +12,7 @@ use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::restore::hold_reason;
 use crate::model::engine::deploy::DeployPlan;
-use crate::model::engine::volume::{BindClaim, KIND_DEVICE, KIND_SOCKET};
+use crate::model::engine::volume::{BindClaim, KIND_DEVICE, KIND_FILE, KIND_SOCKET};
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::{DataLabels, overlaps};
 use crate::model::volume::{LABEL_PINNED, argument, is_bind};
@@ -63,6 +63,13 @@ impl Planner<'_> {
         let is_shared = statuses.iter().any(|it| it.is_network)
             && statuses.iter().all(|it| it.is_network || it.has_content);
         !is_shared && statuses.iter().all(|it| ![KIND_SOCKET, KIND_DEVICE].contains(&&*it.kind))
+    }
+
+    /// Whether a node has a regular file at the path, and none has other content there.
+    pub(super) fn is_file(&self, service: &Planned<'_>, path: &str) -> bool {
+        let statuses = self.statuses_for(service, path);
+        statuses.iter().any(|it| it.kind == KIND_FILE)
+            && statuses.iter().all(|it| it.kind == KIND_FILE || !it.has_content)
     }
 
     /// Claims the group's new binds on its node, and compares them with the other nodes' paths.

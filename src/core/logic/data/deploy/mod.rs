@@ -98,7 +98,8 @@ impl<'a> Planner<'a> {
             self.check_writers(service);
             self.keep_global_pin(service);
             plan.claims.extend(self.obsolete_claims(service));
-            service.result.borrow_mut().written_data = Some(service.new.written_data(self.catalog));
+            let written = service.new.written_data(self.catalog, &|it| self.is_file(service, it));
+            service.result.borrow_mut().written_data = Some(written);
         }
         // A claim replaces a stale one of the same service, which must not be dropped afterwards.
         plan.claims.sort_by_key(|claim| !claim.node_id.is_empty());
@@ -112,7 +113,10 @@ impl<'a> Planner<'a> {
         let written = || self.services.iter().filter(|it| !it.context.is_skipped);
         for service in placement.members.iter().filter(|it| it.context.is_skipped) {
             let is_created = |source: &Source<'_>| {
-                written().any(|it| it.new.mounts(&source.name) && self.starts_empty(it, source))
+                let may_hide = service.old.iter().all(|it| it.source_at(&source.target).is_some());
+                may_hide
+                    && written()
+                        .any(|it| it.new.mounts(&source.name) && self.starts_empty(it, source))
             };
             service.is_bystander.set(!service.new.sources().iter().any(is_created));
             if placement.members.iter().all(|it| it.context.is_skipped) {

@@ -7,12 +7,10 @@ use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::base::id::{NodeId, ServiceId};
 use crate::logic::data::group::{Member, all_slots};
-use crate::logic::data::{
-    Catalog, NamedMount, image_volumes, named_mounts, sample_task, writes_data_to,
-};
+use crate::logic::data::{Catalog, NamedMount, image_volumes, named_mounts, sample_task};
 use crate::logic::scheduler::meets_constraints;
 use crate::model::engine::deploy::{MountContext, ServiceDataPlan};
-use crate::model::host_path::may_hold_data;
+use crate::model::host_path::{is_configuration_file, may_hold_data};
 use crate::model::kind::ServiceKind;
 use crate::model::local_data::DataLabels;
 use crate::model::protocol::delivery::clean_path;
@@ -97,17 +95,25 @@ impl<'a> Definition<'a> {
     }
 
     /// The volumes and host paths in which its tasks can change data, wherever those are stored.
-    pub(super) fn written_data(&self, catalog: &Catalog<'_>) -> Vec<String> {
+    /// A directory can have the name of a configuration file, such as `wiki.js`.
+    pub(super) fn written_data(
+        &self,
+        catalog: &Catalog<'_>,
+        is_file: &dyn Fn(&str) -> bool,
+    ) -> Vec<String> {
         let mut names = BTreeSet::new();
         for slot in all_slots(catalog, &self.service) {
             let task = image_volumes::next_task(catalog, &self.service, slot);
             let volumes = named_mounts(&task.spec).filter(NamedMount::is_writable);
             names.extend(volumes.map(|it| it.name_for(&task)));
         }
-        let binds =
-            self.task.spec.container.mounts.iter().filter(|it| it.driver_options.is_empty());
+        let mounts = self.task.spec.container.mounts.iter();
+        let binds = mounts.filter(|it| !it.read_only && it.driver_options.is_empty());
         let paths = binds.filter_map(Mount::host_path).filter(|it| may_hold_data(it));
-        names.into_iter().chain(paths.filter(|it| writes_data_to(&self.task.spec, it))).collect()
+        names
+            .into_iter()
+            .chain(paths.filter(|it| !(is_configuration_file(it) && is_file(it))))
+            .collect()
     }
 
     /// The volumes on a node's disk that all replicas mount.

@@ -177,7 +177,7 @@ impl World {
                 self.add_copy(kind, name, host, owners);
             }
             [
-                kind @ ("content" | "version" | "empty" | "socket" | "network"),
+                kind @ ("content" | "version" | "empty" | "file" | "socket" | "network"),
                 name,
                 host,
                 ref version @ ..,

@@ -414,8 +414,10 @@ fn written_data_is_what_a_new_image_could_migrate() {
         ("a v:/v any:/any nfs:/nfs ./data:/data", "any nfs v /p/data"),
         ("a v:ro ./data:/data:ro ./Caddyfile:/c /var/run/docker.sock:/s", ""),
         ("a own:/d replicas:2", "a_d_1 a_d_2"),
+        ("a ./wiki.js:/data ./unknown.conf:/c", "/p/wiki.js /p/unknown.conf"),
     ] {
-        let written = deploy(file, "").plan.services.remove(0).written_data;
+        let facts = "file /p/Caddyfile here, content /p/wiki.js here";
+        let written = deploy(file, facts).plan.services.remove(0).written_data;
         assert_eq!(written.unwrap().join(" "), expected, "{file}");
     }
 }
