@@ -647,3 +647,29 @@ fn a_drain_keeps_a_compose_group_until_the_successor_of_its_owner_is_prepared() 
         }
     }
 }
+
+#[test]
+fn a_drain_keeps_compose_services_that_share_a_tmpfs_until_their_successors_are_prepared() {
+    let mut swarm = Swarm::at_level(FEATURE_LEVEL, &[]);
+    [2, 3].into_iter().for_each(|node| swarm.set_availability(node, Availability::Pause));
+    for name in ["a", "b"] {
+        swarm.create(name, &[], |it| {
+            let labels = [PROJECT, SERVICE, ONE_OFF].map(|key| (key.to_owned(), name.to_owned()));
+            it.task.container.labels.extend(labels);
+            with_tmpfs(it);
+        });
+    }
+    swarm.assert_runs_on(&["a", "b"], "pi1");
+    [2, 3].into_iter().for_each(|node| swarm.set_availability(node, Availability::Active));
+    swarm.set_availability(1, Availability::Drain);
+    swarm.0.advance(60);
+    let node_of = |swarm: &Swarm, name| {
+        let tasks = swarm.0.tasks(name);
+        let mut running = tasks.iter().filter(|it| it.status.state == TaskState::Running);
+        running.find(|it| it.is_active()).and_then(|it| it.node)
+    };
+    assert_eq!(["a", "b"].map(|it| node_of(&swarm, it)), [Some(NodeId::new(1)); 2]);
+    (0..4).for_each(|_| swarm.run_workers());
+    let [a, b] = ["a", "b"].map(|it| node_of(&swarm, it));
+    assert!(a == b && a.is_some_and(|it| it != NodeId::new(1)), "{}", swarm.0.text);
+}

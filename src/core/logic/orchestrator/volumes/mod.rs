@@ -22,8 +22,8 @@ mod image_volumes;
 pub(crate) use self::commands::{execute, release};
 pub(crate) use self::identity::{stop_unsafe_tasks, update_records};
 pub(super) use self::image_volumes::has_image_volumes;
-use super::nodes;
 use super::transaction::{SlotKey, Transaction};
+use super::{handover, nodes};
 use crate::base::collections::BTreeSet;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
@@ -207,6 +207,7 @@ fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
             && task.is_assigned()
             && !tx.is_lost(task)
             && !tx.is_outdated(task)
+            && !handover::is_leaving(tx, task)
             && (follows_group(&task.spec, mode) || awaits_owner(task))
             && !is_on_claimed_node(tx, task)
             && belongs_elsewhere(task)
