@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::sharing::Sharing;
 use crate::base::collections::BTreeSet;
-use crate::model::encoding::schema::Since;
+use crate::model::encoding::schema::{Advisory, Since};
 
 /// The name of the AppArmor profile that skep loads.
 pub const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";
@@ -51,7 +51,7 @@ pub struct ContainerOptions {
     #[serde(with = "Since::<10>")]
     pub sharing: Sharing,
     /// The rows and columns of its terminal until a client attaches.
-    #[serde(with = "Since::<12>")]
+    #[serde(with = "Advisory::<12>")]
     pub console_size: Option<[u16; 2]>,
 }
 
