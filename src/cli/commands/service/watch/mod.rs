@@ -148,6 +148,16 @@ impl Watch {
                 self.name
             )));
         }
+        self.verify(now, all_running, snapshot)
+    }
+
+    /// Converges once all tasks have run for the monitoring period.
+    fn verify(
+        &mut self,
+        now: u64,
+        all_running: bool,
+        snapshot: &ServiceSnapshot,
+    ) -> Option<WaitOutcome> {
         let monitor =
             snapshot.service.spec.update_config.as_ref().and_then(|it| it.monitor).unwrap_or(0);
         let stable = match u64::try_from(monitor / 1_000_000) {

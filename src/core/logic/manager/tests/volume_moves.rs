@@ -260,7 +260,11 @@ fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
 type Case = fn(&mut Task, &mut Task) -> bool;
 
 fn report(task: &mut Task, state: TaskState) -> bool {
-    (task.status.state, task.status.pid) = (state, 7);
+    report_pid(task, state, 7)
+}
+
+fn report_pid(task: &mut Task, state: TaskState, pid: u32) -> bool {
+    (task.status.state, task.status.pid) = (state, pid);
     true
 }
 
@@ -272,14 +276,7 @@ fn a_move_waits_until_its_service_runs_on_the_target() {
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Published);
     let cases: [(&str, Case, &str); 12] = [
-        (
-            "it has no process after a reboot",
-            |_, new| {
-                new.status.state = Running;
-                true
-            },
-            "starting",
-        ),
+        ("it has no process after a reboot", |_, new| report_pid(new, Running, 0), "starting"),
         ("it runs", |_, new| report(new, Running), "done"),
         ("it is prepared", |_, new| report(new, Ready), "starting"),
         ("it has failed", |_, new| report(new, Failed), "failed"),
