@@ -106,21 +106,29 @@ impl Project {
     pub(super) fn unneeded(&self) -> Vec<&Node> {
         let (skipped, selected): (Vec<_>, Vec<_>) =
             self.root.entries_at("services").partition(|it| self.skipped.contains(it.0));
+        let with_sources = closure(selected.iter().map(|it| it.0.to_owned()).collect(), &|key| {
+            let service = self.root.get("services").and_then(|it| it.get(key));
+            let sources = service.into_iter().flat_map(|it| it.items_at("volumes_from"));
+            sources.filter_map(|it| Some(it.as_str()?.split(':').next()?.to_owned())).collect()
+        });
         let mut nodes = skipped;
         for (section, _) in SECTIONS {
-            let used = selected.iter().flat_map(|it| references(it.1, section)).map(|it| it.0);
+            let users = self.root.entries_at("services").filter(|it| match section {
+                "volumes" => with_sources.contains(it.0),
+                _ => !self.skipped.contains(it.0),
+            });
+            let used = users.flat_map(|it| references(it.1, section)).map(|it| it.0);
             let used: BTreeSet<&str> = used.collect();
             nodes.extend(self.root.entries_at(section).filter(|it| !used.contains(it.0)));
         }
         nodes.into_iter().map(|it| it.1).collect()
     }
 
-    /// Removes the skipped services, and the definitions that only they use.
+    /// Removes the skipped services.
     pub(crate) fn remove_skipped(&mut self) {
         for key in std::mem::take(&mut self.skipped) {
             self.root.visit_mut(&["services"], &mut |services| drop(services.remove(&key)));
         }
-        super::load::remove_unused(&mut self.root);
     }
 
     /// Makes the paths of binds, build contexts, secrets and configs absolute.

@@ -289,3 +289,40 @@ fn run_has_the_log_the_mounts_and_the_removal_of_a_container() {
     project.ok("run --rm web true");
     node.ok(&["rmi", "busybox:1"]);
 }
+
+#[test]
+fn an_exited_run_keeps_no_directory_and_no_volume_from_its_removal() {
+    let node = Node::swarm();
+    let project = Project::new(
+        &node,
+        "
+  db: {<<: *box, volumes: ['data:/data']}
+  tool: {<<: *box, profiles: [tools], volumes: ['data:/data']}
+volumes: {data: }",
+    );
+    for _ in 0..2 {
+        project.ok("run -v ./dump:/dump tool touch /dump/file /data/file");
+        fs::remove_dir_all(project.path("dump")).unwrap();
+    }
+    project.ok("down -v");
+    assert_eq!([node.ok(&["volume", "ls", "-q"]), node.ok(&["service", "ls", "-q"])], ["", ""]);
+}
+
+#[test]
+fn run_uses_the_definitions_of_the_volumes_that_it_borrows() {
+    let node = Node::swarm();
+    let project = Project::new(
+        &node,
+        "
+  db: {<<: *box, volumes: ['outside:/outside', 'memory:${DIRECTORY:-/memory}']}
+  backup: {<<: *box, volumes_from: [db]}
+  web: *box
+volumes: {outside: {external: true}, memory: {driver_opts: {type: tmpfs, device: tmpfs}}}",
+    );
+    for line in ["run --rm --no-deps backup true", "run --rm -v outside:/x web true"] {
+        let error = project.exits(1, line).err;
+        assert!(error.contains("no node has the external volume"), "{line}: {error}");
+    }
+    project.ok("run --rm -v app_memory:/x web $ grep ' /x tmpfs' /proc/mounts");
+    assert!(project.ok("config --no-interpolate db").contains("device: tmpfs"));
+}

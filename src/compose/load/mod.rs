@@ -55,7 +55,7 @@ use environment::Environment;
 use reader::Reader;
 pub(crate) use reduce::Need;
 use reduce::Reduction;
-pub(super) use reduce::remove_unused;
+pub(crate) use reduce::remove_unused;
 use session::Session;
 use yaml::Content;
 

@@ -58,7 +58,8 @@ pub(super) fn reduce(root: &mut Node, options: &Options) -> Reduction {
         let paths = list.iter().flat_map(Node::items).filter_map(file);
         result.unread_files.extend(paths.map(str::to_owned));
     }
-    if !result.skipped.is_empty() || options.need == Need::Builds {
+    // A mount that contains a variable hides its source until it is interpolated.
+    if (!result.skipped.is_empty() || options.need == Need::Builds) && !options.skip_interpolation {
         remove_unused(root);
     }
     result

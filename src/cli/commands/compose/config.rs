@@ -8,7 +8,7 @@ use crate::cli::deploy::load::{LoadOptions, parse_format};
 use crate::cli::deploy::select::{check_keys, load_project};
 use crate::cli::error::CliError;
 use crate::cli::output::table;
-use crate::compose::load::Need;
+use crate::compose::load::{Need, remove_unused};
 use crate::compose::node::Node;
 use crate::compose::print::{json, print};
 use crate::compose::project::Project;
@@ -33,8 +33,9 @@ pub(super) fn run(
         files.need = Need::Names;
     }
     let mut project = load_project(&files)?;
-    if !args.names.is_empty() {
-        project.remove_skipped();
+    project.remove_skipped();
+    if !args.names.is_empty() && !files.skip_interpolation {
+        remove_unused(&mut project.root);
     }
     if !args.no_path_resolution {
         project.resolve_paths();

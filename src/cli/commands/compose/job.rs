@@ -13,7 +13,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::input::environment;
 use crate::cli::parse::{port, words};
 use crate::compose::project::Project;
-use crate::compose::stack::{Service, Stack};
+use crate::compose::stack::{Origin, Service, Stack};
 use crate::compose::translate::{capability, escape_templates};
 use crate::model::compose_labels::{CONTAINER_NAME, SERVICE};
 use crate::model::engine::container_spec::{ContainerSpec, HealthConfig};
@@ -117,7 +117,7 @@ pub(super) fn set_command(
 pub(super) fn add_mounts(
     job: &mut Service,
     texts: &[String],
-    (project, stack): (&Project, &Stack),
+    (project, stack): (&Project, &mut Stack),
     client: &Client,
 ) -> Result<(), CliError> {
     let service = json!({ "image": "none", "network_mode": "none", "volumes": texts });
@@ -126,16 +126,23 @@ pub(super) fn add_mounts(
     job.shared_binds &= flags.local_paths.is_empty();
     job.local_paths.append(&mut flags.local_paths);
     for mut mount in mounts(&flags.spec).to_vec() {
-        let in_file =
-            project.root.get("volumes").and_then(|it| it.get(&mount.source)?.str_at("name"));
+        let volumes = || project.root.entries_at("volumes");
+        let by_name = || volumes().find(|it| it.1.str_at("name") == Some(&mount.source));
+        let in_file = volumes().find(|it| it.0 == mount.source).or_else(by_name);
         if is_unnamed(&mount, &flags.spec.name) {
             mount.source.clear();
-        } else if let Some(name) = in_file {
+        } else if let Some((key, definition)) = in_file {
+            let name = definition.str_at("name").unwrap_or(key);
             let mut others = stack.services.iter().flat_map(|it| mounts(&it.spec));
             let options =
                 others.find(|it| it.source == name).and_then(|it| it.volume_options.clone());
             (mount.source, mount.volume_options) = (name.to_owned(), options);
             mount.volume_options.iter_mut().for_each(|it| it.subpath.clear());
+            let is_checked = stack.external_volumes.iter().any(|it| it.0 == name);
+            if definition.get("external").is_some() && !is_checked {
+                let (location, key) = (definition.location.clone(), format!("volumes.{key}"));
+                stack.external_volumes.push((name.to_owned(), Origin { location, key }));
+            }
         }
         let mounts = &mut container(&mut job.spec).mounts;
         mounts.retain(|it| it.target != mount.target);

@@ -38,16 +38,16 @@ pub(super) fn run(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(
     result
 }
 
-/// Keeps [`KEPT_MAX`] of the exited containers that had a client and have no name.
+/// Keeps [`KEPT_MAX`] of the exited containers whose first start had a client, and that have no name.
 fn remove_oldest(ctx: &Context, project: &str) -> Result<(), CliError> {
     let tasks = cluster::tasks(&ctx.client, project)?;
     let mut kept: Vec<Service> = cluster::list(&ctx.client, "/services", project)?;
     kept.retain(|job @ Service { spec, .. }| {
-        let mut containers = spec.task_template.container_spec.iter();
+        let Some(container) = &spec.task_template.container_spec else { return false };
         spec.kind().is_one_off()
             && is_idle(job, &tasks)
-            && (spec.stopped || StartMode::AwaitClient.last(&spec.labels).is_some())
-            && containers.all(|it| !it.labels.contains_key(CONTAINER_NAME))
+            && (container.await_attach || StartMode::AwaitClient.last(&spec.labels) == Some(0))
+            && !container.labels.contains_key(CONTAINER_NAME)
     });
     kept.sort_unstable_by_key(|it| it.version.index);
     kept.iter().rev().skip(KEPT_MAX).try_for_each(|it| one_off::remove(ctx, it))
@@ -73,12 +73,12 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
         let name = free_name(&service.spec.name, &specs.map(|it| &it.name).collect::<Vec<_>>());
         let mut job = job::derive(service, &name, replica.map(|it| &**it), &project, args)?;
         job::set_command(&mut job, &project, args)?;
-        job::add_mounts(&mut job, &args.volume, (&project, &stack), &ctx.client)?;
+        let mut extended = stack.clone();
+        job::add_mounts(&mut job, &args.volume, (&project, &mut extended), &ctx.client)?;
         if !args.detach {
             avoid_old_nodes(&ctx.client, &mut job.spec)?;
             await_client(&ctx.client, &mut job.spec)?;
         }
-        let mut extended = stack.clone();
         extended.services[index].is_skipped = true;
         extended.services.push(job);
         let options = DeployOptions {

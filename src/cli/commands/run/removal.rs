@@ -52,7 +52,7 @@ pub(in crate::cli::commands) fn remove(
         (false, _) => {}
     }
     let (silent, project) = (&mut ctx.redirected(Destination::Nowhere), project_of(&service));
-    if service.spec.kind().is_standalone() {
+    if service.spec.kind().is_standalone() || service.spec.kind().is_one_off() {
         one_off::remove(ctx, &service)?;
     } else {
         stop::remove(silent, project, &[&service], None)?;
