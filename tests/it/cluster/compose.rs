@@ -268,3 +268,22 @@ fn up_never_returns_to_the_image_that_pull_always_has_replaced() {
     assert_eq!([up("up -d"), up("up -d")], [&*old.0; 2]);
     assert_eq!([up("up -d --pull always"), up("up -d")], [&*new.0; 2]);
 }
+
+#[test]
+fn an_exited_run_follows_its_data_and_starts_only_with_its_client() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let file = "\n  db: {<<: *box, volumes: ['data:/data']}\nvolumes: {data: }";
+    let (manager, project) = (&cluster.nodes[0], Project::new(&cluster.nodes[0], file));
+    project.ok("up -d");
+    project.ok("run --name job db $ echo >>/data/runs; wc -l </data/runs");
+    manager.ok(&["volume", "move", "app_data", &cluster.id(1)]);
+    assert_eq!([manager.ok(&["start", "-a", "job"]), manager.ok(&["logs", "job"])], ["2", "2"]);
+
+    cluster.set_link(1, "down");
+    cluster.wait_state(0, 1, "down");
+    assert_eq!(manager.skep(&["start", "-a", "job"]).code, 125);
+    cluster.set_link(1, "up");
+    cluster.wait_state(0, 1, "ready");
+    assert_eq!(project.ok("run --rm db $ wc -l </data/runs"), "2");
+    assert_eq!(manager.ok(&["start", "-a", "job"]), "3");
+}

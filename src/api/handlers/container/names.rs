@@ -91,7 +91,9 @@ fn declared_name<'a>(view: &'a View, task: &'a Task) -> Option<&'a str> {
 /// One task for each slot that matches: the running one, else the last that ran, else the newest.
 /// A slot that is shut down or being removed counts only if no other one matches.
 fn current_tasks<'a>(view: &'a View, matches: &dyn Fn(&Task) -> bool) -> Vec<&'a Task> {
-    let slot = |task: &Task| (task.service, task.slot, task.node.filter(|_| task.slot == 0));
+    // Only a global service has a slot on each node. The job of `compose run` has one container.
+    let is_global = |task: &Task| task.slot == 0 && !task.kind().is_one_off();
+    let slot = |task: &Task| (task.service, task.slot, task.node.filter(|_| is_global(task)));
     let rank = |task: &&Task| {
         let is_current = task.should_run() && task.has_running_container();
         (

@@ -9,7 +9,7 @@ use std::io::IsTerminal;
 
 use crate::cli::args::container::{Attach, Start};
 use crate::cli::args::run::{ContainerFlags, Create, Run};
-use crate::cli::attach;
+use crate::cli::attach::{self, signals};
 use crate::cli::client::{Client, container_path, data, services};
 pub(super) use crate::cli::commands::run::removal::prune;
 pub(super) use crate::cli::commands::run::removal::remove;
@@ -20,7 +20,7 @@ use crate::cli::deploy::one_off::definition::{
 use crate::cli::deploy::one_off::{self, Session, fail, project_of};
 use crate::cli::deploy::options::{DeployOptions, parse_pull_policy};
 use crate::cli::deploy::{cluster, deploy};
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::{CliError, plain, report};
 use crate::cli::output::age::now_micros;
 use crate::compose::stack::Service as Wanted;
 use crate::model::container::LEVEL;
@@ -156,7 +156,9 @@ pub(super) fn start_attached(args: &Start, ctx: &mut Context) -> Result<(), CliE
     if !inspected.state.running {
         check_level(&ctx.client)?;
         let service = service_of(&ctx.client, &inspected)?;
-        if service.is_held() || service.spec.removes_itself() {
+        // The `compose run` of 0.8.0 leaves a job without its command and its mounts.
+        let is_emptied = service.spec.task_template.container_spec.iter().any(|it| it.await_attach);
+        if service.is_held() || service.spec.removes_itself() || is_emptied {
             return Err(plain(format!("{name} cannot start as it is: create it again")));
         }
         let earlier: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(&service))?;
@@ -167,7 +169,15 @@ pub(super) fn start_attached(args: &Start, ctx: &mut Context) -> Result<(), CliE
             Ok(true)
         })?;
         let session = Session { failure_status: NOT_STARTED, ..Session::default() };
-        container = one_off::wait_for_start(ctx, &service, &earlier, &session, &|| false)?;
+        let started =
+            signals::deferred(|it| one_off::wait_for_start(ctx, &service, &earlier, &session, it));
+        // A job must not run later, when its node returns.
+        if started.is_err() && service.spec.kind().is_one_off() {
+            report(services::edit(&ctx.client, &service.id, &mut |it| {
+                Ok(!std::mem::replace(&mut it.spec.stopped, true))
+            }));
+        }
+        container = started?;
     }
     let (detach_keys, no_stdin) = (args.detach_keys.clone(), !args.interactive);
     attach::run(&Attach { detach_keys, no_stdin, sig_proxy: None, container }, ctx)

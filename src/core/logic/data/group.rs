@@ -262,7 +262,7 @@ pub(crate) fn uses_copy(catalog: &Catalog<'_>, service: &Service, name: &str, id
 }
 
 /// An exited container of `compose run` must not tie its own mounts to the project's data.
-fn is_finished_run(catalog: &Catalog<'_>, service: &Service) -> bool {
+pub(crate) fn is_finished_run(catalog: &Catalog<'_>, service: &Service) -> bool {
     let tasks = || catalog.store.tasks_of_service(service.id);
     service.spec.kind().is_one_off()
         && tasks().next().is_some()

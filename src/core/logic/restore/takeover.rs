@@ -8,7 +8,7 @@ use super::{ReturningNode, apply, hold_reason, merge, read, rebuild, resource_ob
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ResourceId};
 use crate::base::time::Wall;
-use crate::logic::data::{Catalog, VolumeRecord};
+use crate::logic::data::{Catalog, VolumeRecord, is_finished_run};
 use crate::logic::store::Store;
 use crate::model::address::host_of;
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
@@ -135,7 +135,7 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
     let stranded = |(name, record): (String, VolumeRecord)| {
         let claims = record.claims.iter().filter(|it| is_lost(it.node));
         let mut services = Vec::from_iter(claims.map(|it| it.service.clone()));
-        services.retain(|it| catalog.service(it).is_some());
+        services.retain(|it| catalog.service(it).is_some_and(|it| !is_finished_run(&catalog, it)));
         let is_replaced = chosen.iter().any(|it| it.covers(&name) || it.excludes(&name));
         (!is_replaced && !services.is_empty()).then_some(StrandedData { name, services })
     };

@@ -5,8 +5,11 @@ use super::volume_moves::Swarm;
 use crate::base::id::NodeId;
 use crate::logic::data::Catalog;
 use crate::logic::manager::io::Command;
+use crate::logic::restore::takeover::{self, Presence};
 use crate::logic::standby::plan::Plan;
+use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use crate::model::node::NodeState;
+use crate::model::service::Mode;
 use crate::model::service::{Device, ServiceSpec};
 use crate::model::standby::{Freshness, Goal, StandbyCommand};
 use crate::model::volume_copy::{BIND_LEVEL, Stamp};
@@ -126,4 +129,18 @@ fn an_excluded_path_is_created_after_a_promotion_and_its_original_stays() {
     }
     swarm.assert_runs_on(&["db"], "pi2");
     assert!(!swarm.sets_aside("/srv"));
+}
+
+#[test]
+fn an_exited_run_prevents_neither_a_move_nor_a_takeover() {
+    let mut swarm = Swarm::with_stamped_bind("/srv");
+    swarm.create("job", &["extra"], |it| {
+        with_bind(it, "/srv");
+        it.mode = Mode::ReplicatedJob { max_concurrent: 1, total: 1 };
+        it.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|key| (key.into(), "True".into())));
+    });
+    let presence = [(NodeId::new(1), Presence::Absent)].into();
+    let plan = takeover::plan(swarm.0.manager.store(), NodeId::new(3), &presence);
+    assert_eq!(Vec::from_iter(plan.stranded.iter().flat_map(|it| &it.services)), ["db", "db"]);
+    swarm.start("/srv", 2).unwrap();
 }

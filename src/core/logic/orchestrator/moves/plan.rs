@@ -12,7 +12,9 @@
 
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
-use crate::logic::data::{Catalog, Group, mounted_names, named_mounts, sample_task, uses_copy};
+use crate::logic::data::{
+    Catalog, Group, is_finished_run, mounted_names, named_mounts, sample_task, uses_copy,
+};
 use crate::logic::orchestrator::standby;
 use crate::model::local_data::{LABEL_PINNED_NODE, contains};
 use crate::model::node::NodeState;
@@ -81,7 +83,8 @@ pub(super) fn check_source(
     if let Some(problem) = group.names.iter().find_map(|name| catalog.problem(name, from)) {
         return Err(problem);
     }
-    catalog.store.services().try_for_each(|service| check_follows(catalog, group, service, from))
+    let mut services = catalog.store.services().filter(|it| !is_finished_run(catalog, it));
+    services.try_for_each(|service| check_follows(catalog, group, service, from))
 }
 
 /// Fails if the service would stay on `from` and lose data that moves away. A global service is an
