@@ -291,7 +291,7 @@ fn run_has_the_log_the_mounts_and_the_removal_of_a_container() {
 }
 
 #[test]
-fn an_exited_run_keeps_no_directory_and_no_volume_from_its_removal() {
+fn down_removes_an_exited_run_of_another_profile_and_its_volumes() {
     let node = Node::swarm();
     let project = Project::new(
         &node,
@@ -300,10 +300,7 @@ fn an_exited_run_keeps_no_directory_and_no_volume_from_its_removal() {
   tool: {<<: *box, profiles: [tools], volumes: ['data:/data']}
 volumes: {data: }",
     );
-    for _ in 0..2 {
-        project.ok("run -v ./dump:/dump tool touch /dump/file /data/file");
-        fs::remove_dir_all(project.path("dump")).unwrap();
-    }
+    project.ok("run tool touch /data/file");
     project.ok("down -v");
     assert_eq!([node.ok(&["volume", "ls", "-q"]), node.ok(&["service", "ls", "-q"])], ["", ""]);
 }

@@ -7,11 +7,10 @@ use crate::cli::args::compose::Down;
 use crate::cli::client::encode;
 use crate::cli::context::Context;
 use crate::cli::deploy::apply::{project_files, stop, volumes};
-use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::removal::list_removals;
 use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::{is_idle, wait_until_stopped};
+use crate::cli::deploy::wait::wait_until_stopped;
 use crate::cli::error::{CliError, plain};
 use crate::compose::project::is_enabled;
 use crate::compose::stack::LABEL_IMAGE;
@@ -25,7 +24,7 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
     let images = images(project, args.rmi.as_deref())?;
     let remove_orphans = args.remove_orphans
         || project.file.iter().any(|it| is_enabled(&it.environment, "COMPOSE_REMOVE_ORPHANS"));
-    let (tasks, mut removed) = (cluster::tasks(&ctx.client, &project.name)?, Vec::new());
+    let mut removed = Vec::new();
     for service in &project.services {
         let key = key_of(&service.spec);
         let is_inactive = project.file.iter().any(|it| it.inactive.contains_key(key));
@@ -35,9 +34,8 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
                 .iter()
                 .any(|file| file.root.entries_at("services").all(|entry| entry.0 != key));
         // `run` enables the profile of its service, which this command may not have.
-        let is_exited_run =
-            project.keys.is_empty() && service.spec.kind().is_one_off() && is_idle(service, &tasks);
-        if project.selects(key) || is_exited_run || (is_orphan && remove_orphans) {
+        let is_run = project.keys.is_empty() && is_inactive && service.spec.kind().is_one_off();
+        if project.selects(key) || is_run || (is_orphan && remove_orphans) {
             removed.push(service);
         } else if project.keys.is_empty() {
             let flag = if is_inactive { "--profile" } else { "--remove-orphans" };

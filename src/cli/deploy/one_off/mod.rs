@@ -17,7 +17,6 @@ use crate::model::engine::task::{LocalTasks, Task};
 use crate::model::engine::volume::BindClaim;
 use crate::model::error_code::ErrorCode;
 use crate::model::image::reference::strip_digest;
-use crate::model::kind::ServiceKind;
 use crate::model::local_data::DataLabels;
 
 /// The interval of the checks for a start is a tenth of the time waited, within these limits.
@@ -85,20 +84,8 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
             report(remove(ctx, service));
             result
         }
-        // The user may now delete a directory that only this run has used.
-        result @ (Ok(()) | Err(CliError::Status(_))) if has_binds_to_release(service) => {
-            let status = if let Err(CliError::Status(status)) = result { status } else { 0 };
-            if has_exited_with(ctx, service, status) {
-                report(release_binds(ctx, service));
-            }
-            result
-        }
         result => result,
     }
-}
-
-fn has_binds_to_release(Service { spec, .. }: &Service) -> bool {
-    spec.kind() == ServiceKind::ComposeRun && !DataLabels::read(&spec.labels).binds.is_empty()
 }
 
 /// Waits a moment for the managers to learn of the exit.
@@ -142,9 +129,8 @@ pub(crate) fn wait_for_start(
         tasks.retain(|task| {
             task.service_id == service.id && earlier.iter().all(|it| it.id != task.id)
         });
-        // The program may have exited already. Its shim then keeps the output for this client.
         if let Some(task) =
-            tasks.iter().find(|it| it.verdict.has_process() || it.status.container_status.is_some())
+            tasks.iter().find(|it| it.verdict.has_process() || it.exit_code().is_some())
         {
             return Ok(task.container_id().clone());
         }
@@ -186,7 +172,15 @@ pub(crate) fn remove(ctx: &Context, service: &Service) -> Result<(), CliError> {
     let tasks: Vec<Task> = cluster::list(client, "/tasks", project)?;
     ignore_not_found(client.delete(&format!("/services/{}", service.id)))?;
     wait_until_stopped(&mut ctx.redirected(Destination::Nowhere), project, |id| id == service.id)?;
-    release_binds(ctx, service)?;
+    // The next deploy finds the binds by their content.
+    for path in DataLabels::read(&service.spec.labels).binds {
+        let claim = BindClaim { path, service: service.spec.name.clone(), node_id: String::new() };
+        match client.post("/skep/bind-claims", &claim) {
+            // A concurrent command has taken the name.
+            Err(CliError::Daemon { status: 409, .. }) => {}
+            result => drop(result?),
+        }
+    }
     let (is_own, start) = (|task: &Task| task.service_id == service.id, Instant::now());
     for node in tasks.iter().filter(|it| is_own(it)).map(|it| client.on_node(&it.node_id)) {
         while start.elapsed() < CLEANUP_TIMEOUT
@@ -195,19 +189,6 @@ pub(crate) fn remove(ctx: &Context, service: &Service) -> Result<(), CliError> {
                 .is_ok_and(|it| it.tasks.iter().any(is_own))
         {
             std::thread::sleep(POLL_INTERVAL_MIN);
-        }
-    }
-    Ok(())
-}
-
-/// Drops the service's claims on binds. The next deploy finds them by their content.
-fn release_binds(ctx: &Context, service: &Service) -> Result<(), CliError> {
-    for path in DataLabels::read(&service.spec.labels).binds {
-        let claim = BindClaim { path, service: service.spec.name.clone(), node_id: String::new() };
-        match ctx.client.post("/skep/bind-claims", &claim) {
-            // A concurrent command has taken the name.
-            Err(CliError::Daemon { status: 409, .. }) => {}
-            result => drop(result?),
         }
     }
     Ok(())
