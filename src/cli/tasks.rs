@@ -15,6 +15,9 @@ use crate::model::service::UpdateState;
 use crate::model::task::TaskState;
 use crate::model::verdict::Verdict;
 
+/// The route that lists the tasks of the daemon's own node.
+pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
+
 /// A task with its verdict. Its state is `pending` if the reported one hides that it does not run.
 /// The error of a lost task names its node.
 #[derive(Clone, Debug, Default)]

@@ -16,6 +16,7 @@ use crate::cli::node_warnings;
 use crate::cli::output::age;
 use crate::cli::output::format::{self, Listing, Row, row};
 use crate::cli::output::table::natural_cmp;
+use crate::cli::tasks::LOCAL_PATH;
 use crate::cli::text::{capitalize, write_if_set};
 use crate::model::engine::Warnings;
 use crate::model::engine::node::{Node, NodeSpec};
@@ -290,7 +291,7 @@ fn local_ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain("--local cannot be combined with node names or --filter"));
     }
     let client = ctx.client.clone();
-    let local: LocalTasks = client.get(tasks::LOCAL_PATH)?;
+    let local: LocalTasks = client.get(LOCAL_PATH)?;
     let mut names = NameResolver::new(&client, !list.no_resolve);
     names.add_local(&local);
     let is_table = list.format.as_deref().is_none_or(|format| format.starts_with("table"));

@@ -14,9 +14,6 @@ use crate::model::node::NodeState;
 use crate::model::status::Wait;
 use crate::model::task::TaskState;
 
-/// The route that lists the tasks of the daemon's own node.
-pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
-
 /// Maximum length of an error in the table, in characters.
 const ERROR_CHARS_MAX: usize = 30;
 

@@ -101,7 +101,7 @@ fn roll_out(
     copy_configuration(deployed, &starting.cloned().collect(), ctx)?;
     let project = &deployed.name;
     let options = DeployOptions { keep_definitions: true, ..options };
-    let mut snapshot = Snapshot::fetch(&ctx.client, project)?;
+    let mut snapshot = Snapshot::fetch_confirmed(&ctx.client, project)?;
     snapshot.services.retain(|it| names.contains(&it.spec.name));
     let plan_service = |current: &Service| {
         let mut plan = ServicePlan { current: Some(current.clone()), ..<_>::default() };

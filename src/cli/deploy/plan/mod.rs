@@ -74,7 +74,6 @@ impl Plan {
         check_resources(ctx, stack, &cluster, &mut diagnostics)?;
         let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
         let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
-        let is_compose = stack.defaults == Defaults::Compose;
         let (orphans, mut prune) = find_orphans(stack, &cluster, options.prune);
         let mut planner = Planner {
             cluster: &cluster,
@@ -87,6 +86,9 @@ impl Plan {
         };
         let mut services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
         services.iter_mut().for_each(keep_job_unnamed);
+        let is_compose = stack.defaults == Defaults::Compose;
+        let fetch = if is_compose { Snapshot::fetch_confirmed } else { Snapshot::fetch };
+        let snapshot = fetch(&ctx.client, &stack.name)?;
         let (data, mut notes) = place(
             ctx,
             stack,
@@ -95,7 +97,6 @@ impl Plan {
             &mut services,
             &mut diagnostics,
         )?;
-        let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
         let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
         remove_skipped(&mut services, stack, &mut diagnostics);
         prune.extend(services.iter_mut().filter_map(|it| replace(it, &cluster, &mut diagnostics)));

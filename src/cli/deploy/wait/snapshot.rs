@@ -1,18 +1,26 @@
 //! The state of a stack's services and tasks at one time.
 
+use std::time::{Duration, Instant};
+
+use super::POLL_INTERVAL;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
 use crate::cli::deploy::cluster;
 use crate::cli::error::CliError;
 use crate::cli::tasks::{self, ObservedTask, by_slot};
+use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::model::engine::task::{LocalTasks, Task};
+use crate::model::node::NodeState;
 use crate::model::task::TaskState;
 use crate::model::verdict::Verdict;
 
 /// A service with a longer restart delay than this default runs periodically, so it may exit.
 const RESTART_DELAY_NANOS: i64 = 5_000_000_000;
+
+/// How long a node may take to connect and report. The managers' view then counts as it is.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a replica of a service does not run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +55,36 @@ impl Snapshot {
             snapshot.tasks.retain(|it| it.service_id != service.id || !it.is_node_down);
         }
         Ok(snapshot)
+    }
+
+    /// Waits until the managers know which programs have ended on their nodes. After a boot, they
+    /// have the states from before it until a node's first report is in the log.
+    pub(crate) fn fetch_confirmed(client: &Client, stack: &str) -> Result<Self, CliError> {
+        let start = Instant::now();
+        loop {
+            let snapshot = Self::fetch(client, stack)?;
+            if start.elapsed() >= REPORT_TIMEOUT || !snapshot.is_stale(client) {
+                return Ok(snapshot);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn is_stale(&self, client: &Client) -> bool {
+        let running = || self.tasks.iter().filter(|it| it.verdict.has_process());
+        BTreeSet::from_iter(running().map(|it| &it.node_id)).into_iter().any(|node| {
+            match client.on_node(node).get_within::<LocalTasks>(tasks::LOCAL_PATH, 2) {
+                Ok(local) => running().filter(|it| it.node_id == *node).any(|task| {
+                    !local
+                        .tasks
+                        .iter()
+                        .any(|it| it.id == task.id && it.verdict(false).has_process())
+                }),
+                Err(_) => client
+                    .get::<Node>(&format!("/nodes/{node}"))
+                    .is_ok_and(|it| it.status.state == NodeState::Unknown),
+            }
+        })
     }
 
     pub(crate) fn service(&self, name: &str) -> Option<&Service> {

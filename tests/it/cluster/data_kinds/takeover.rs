@@ -2,10 +2,15 @@
 
 use std::fs;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use super::KINDS;
 use super::fixture::{PI1, PI2, Site};
 use crate::cluster::address;
 use crate::crash_recovery::power_cut;
+use crate::node::Node;
+use crate::service::task_pid;
 
 const ADD: &str = "volume standby add --interval 1h --max-pause 20s DATA";
 const BACKUP: &str = "--passphrase-file ~/passphrase ~/swarm.skep";
@@ -279,4 +284,23 @@ fn a_takeover_fails_if_data_has_no_standby() {
     back_up(&site);
     lose(&mut site, PI1);
     assert!(site.fails(&format!("takeover {BACKUP}")).contains("app_db cannot start without"));
+}
+
+#[test]
+fn a_start_right_after_a_boot_does_not_trust_the_states_from_before_it() {
+    let mut site = Site::new(2);
+    let file = "services: {db: {image: db, pull_policy: never, volumes: ['./data:/data']}}";
+    site.put(PI1, "~/app/compose.yaml", file);
+    site.run("compose up -d");
+    site.run("node promote pi2");
+    wait_for_two_managers(&site);
+    for line in ["compose up -d", "compose start", "compose up --wait"] {
+        site.wait_on("db", PI1);
+        let pid = task_pid(&site.cluster.nodes[PI2].wait_running("app_db", 1)[0]);
+        site.cluster.nodes.iter_mut().for_each(|node| _ = node.stop_daemon());
+        kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+        site.cluster.nodes.iter_mut().rev().for_each(Node::start_daemon);
+        site.run(line);
+        site.run("compose exec -T db true");
+    }
 }
