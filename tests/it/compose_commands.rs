@@ -5,7 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use crate::compose::Project;
-use crate::node::{CommandOutput, Node};
+use crate::node::{CommandOutput, Node, SKEP, run_checked};
+use crate::terminal::Terminal;
 
 #[test]
 fn a_restore_script_creates_starts_inspects_and_removes_containers() {
@@ -126,7 +127,7 @@ fn followed_logs_repeat_no_line_and_include_later_services() {
     let service = "{<<: *box, command: sh -c 'echo >>/runs; wc -l </runs; sleep 999'}";
     let project = Project::new(&node, &format!("\n  a: {service}\n  b: {service}"));
     project.ok("up -d a");
-    let mut of_service = node.command(crate::node::SKEP);
+    let mut of_service = node.command(SKEP);
     of_service.args(["service", "logs", "--raw", "-f", "app_a"]);
     let mut children = [project.command("logs -f"), of_service]
         .map(|mut it| it.stdout(Stdio::piped()).spawn().unwrap());
@@ -273,6 +274,7 @@ volumes: {{data: , outside: {{external: true}}}}
         }
     }
     fs::remove_file(project.path("key")).unwrap();
+    project.ok("up -d --no-deps a");
     project.ok("checkout app");
     assert_eq!(fs::read_to_string(project.path("key")).unwrap(), "secret");
 }
@@ -291,7 +293,7 @@ fn run_has_the_log_the_mounts_and_the_removal_of_a_container() {
 }
 
 #[test]
-fn down_removes_an_exited_run_of_another_profile_and_its_volumes() {
+fn an_exited_run_keeps_no_directory_and_no_volume_from_its_removal() {
     let node = Node::swarm();
     let project = Project::new(
         &node,
@@ -300,9 +302,31 @@ fn down_removes_an_exited_run_of_another_profile_and_its_volumes() {
   tool: {<<: *box, profiles: [tools], volumes: ['data:/data']}
 volumes: {data: }",
     );
-    project.ok("run tool touch /data/file");
-    project.ok("down -v");
+    for removal in ["ps", "ps", "up -d --remove-orphans", "down", "down -v"] {
+        project.ok("run -v ./dump:/dump tool touch /dump/file /data/file");
+        project.ok(removal);
+        fs::remove_dir_all(project.path("dump")).unwrap();
+    }
     assert_eq!([node.ok(&["volume", "ls", "-q"]), node.ok(&["service", "ls", "-q"])], ["", ""]);
+}
+
+#[test]
+fn run_ends_with_its_terminal_or_its_reader() {
+    let node = Node::swarm();
+    let project = Project::new(&node, "\n  web: {<<: *box, stop_grace_period: 10m}");
+    let file = project.path("compose.yaml");
+    let args = ["compose", "-f", file.to_str().unwrap(), "run", "--rm", "web", "sh"];
+    let mut terminal = Terminal::new(&node, SKEP.as_ref(), &args);
+    terminal.wait_for("# ");
+    let is_removed = || node.ok(&["service", "ls", "-q"]).is_empty().then_some(());
+    drop(terminal);
+    node.wait("the shell's removal", is_removed);
+
+    let mut command = project.command("run --rm web $ while :; do echo y; done");
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    assert_eq!(BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap(), "y");
+    node.wait("the command's end", || child.try_wait().unwrap());
+    assert_eq!(is_removed(), Some(()));
 }
 
 #[test]
@@ -322,4 +346,19 @@ volumes: {outside: {external: true}, memory: {driver_opts: {type: tmpfs, device:
     }
     project.ok("run --rm -v app_memory:/x web $ grep ' /x tmpfs' /proc/mounts");
     assert!(project.ok("config --no-interpolate db").contains("device: tmpfs"));
+}
+
+#[test]
+fn start_refuses_a_run_that_release_0_8_has_emptied() {
+    let node = Node::swarm();
+    Project::new(&node, "\n  web: *box").ok("run --name x web true");
+    let mut service = node.api("/services/app_web-run-1");
+    service["Spec"]["TaskTemplate"]["ContainerSpec"]["AwaitAttach"] = true.into();
+    service["Spec"]["Stopped"] = true.into();
+    let version = &service["Version"]["Index"];
+    let url = format!("http://localhost/services/app_web-run-1/update?version={version}");
+    let mut curl = node.command("curl");
+    curl.args(["-sSf", "-H", "Content-Type: application/json", "--unix-socket"]).arg(node.socket());
+    run_checked(curl.args(["-d", &service["Spec"].to_string(), &url]));
+    assert!(node.fails(&["start", "-a", "x"]).err.contains("x cannot start as it is"));
 }

@@ -21,6 +21,12 @@ pub(crate) struct Terminal {
 impl Terminal {
     pub(crate) fn new(node: &Node, program: &Path, args: &[&str]) -> Self {
         let pty = nix::pty::openpty(None, None).expect("a terminal");
+        // The terminal closes with `master` only if no child has inherited it.
+        nix::fcntl::fcntl(
+            &pty.master,
+            nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC),
+        )
+        .expect("fcntl");
         let size = Winsize { ws_row: 31, ws_col: 97, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&pty.master, size).expect("size");
         let slave = || Stdio::from(pty.slave.try_clone().expect("slave"));

@@ -13,6 +13,7 @@ use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
+use super::Hangup;
 use crate::cli::args::exec::Exec;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
@@ -24,11 +25,17 @@ use crate::model::engine::stream::{FRAME_HEADER, StdStream};
 /// Size of the copy buffer.
 const COPY_BUFFER_BYTES: usize = 32 << 10;
 
+const CTRL_D: &[u8] = b"\x04";
+
 /// Exit code used when the process's status is unknown.
 const UNKNOWN_EXIT_CODE: u8 = 255;
 
 /// Runs the process; its exit status is the command's. Without a command, attaches to the container.
 pub(crate) fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
+    run_with(args, Hangup::Detach, ctx)
+}
+
+pub(super) fn run_with(args: &Exec, hangup: Hangup, ctx: &mut Context) -> Result<(), CliError> {
     let Some((target, cmd)) = args.words.split_first() else { return Err(CliError::Reported) };
     let attached = !args.detach;
     if args.tty && args.interactive && attached && !io::stdin().is_terminal() {
@@ -56,7 +63,7 @@ pub(crate) fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
     if args.detach {
         return ctx.client.post(&format!("{path}/start"), &start).map(drop);
     }
-    relay_streams(args, ctx, &path, &start)?;
+    relay_streams(args, hangup, ctx, &path, &start)?;
     let inspected: ExecInspect = ctx.client.get(&format!("{path}/json"))?;
     match inspected.exit_code {
         Some(0) => Ok(()),
@@ -71,6 +78,7 @@ pub(crate) fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
 /// Relays input and output until the process exits.
 fn relay_streams(
     args: &Exec,
+    hangup: Hangup,
     ctx: &mut Context,
     path: &str,
     start: &ExecStart,
@@ -83,6 +91,7 @@ fn relay_streams(
         client: ctx.client.clone(),
         path: path.to_owned(),
         forward_stdin: args.interactive,
+        hangup,
         resize_signals,
     };
     let thread = std::thread::Builder::new().name("exec-input".to_owned());
@@ -181,6 +190,7 @@ struct InputForwarder {
     path: String,
     /// Whether standard input is forwarded to the process.
     forward_stdin: bool,
+    hangup: Hangup,
     resize_signals: Option<SignalFd>,
 }
 
@@ -234,7 +244,9 @@ impl InputForwarder {
         let mut buffer = vec![0; COPY_BUFFER_BYTES];
         // Bypass std's buffer, which would hold data that `poll` cannot see.
         let count = nix::unistd::read(io::stdin().as_fd(), &mut buffer).unwrap_or(0);
-        if count == 0 || self.socket.write_all(&buffer[..count]).is_err() {
+        let is_hangup = count == 0 && self.hangup == Hangup::Forward;
+        let input = if is_hangup { CTRL_D } else { &buffer[..count] };
+        if self.socket.write_all(input).is_err() || count == 0 {
             self.forward_stdin = false;
             self.close();
         }

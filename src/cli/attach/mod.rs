@@ -10,15 +10,30 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::container::ContainerInspect;
 
+/// What the program learns when this command's terminal closes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Hangup {
+    /// Nothing: the command ends.
+    Detach,
+    /// It gets SIGHUP, and also Ctrl-D, because a shell with PID 1 may ignore the signal.
+    Forward,
+}
+
 /// Attaches to the container's main process, whose exit status becomes the command's.
 pub(crate) fn run(args: &Attach, ctx: &mut Context) -> Result<(), CliError> {
+    follow(args, Hangup::Detach, ctx)
+}
+
+pub(crate) fn follow(args: &Attach, hangup: Hangup, ctx: &mut Context) -> Result<(), CliError> {
     let ContainerInspect { id, state, config, .. } =
         ctx.client.get(&container_path(&args.container, "json"))?;
     if !state.running {
         return Err(plain("cannot attach to a stopped container: use 'skep start --attach'"));
     }
+    // Without a terminal, the command may run under `nohup`.
+    let hangup = if config.tty && args.sig_proxy != Some(false) { hangup } else { Hangup::Detach };
     if args.sig_proxy != Some(false) {
-        signals::forward_to(&ctx.client, &id)?;
+        signals::forward_to(&ctx.client, &id, hangup)?;
     }
     let request = Exec {
         words: vec![id],
@@ -27,5 +42,5 @@ pub(crate) fn run(args: &Attach, ctx: &mut Context) -> Result<(), CliError> {
         detach_keys: args.detach_keys.clone(),
         ..Exec::default()
     };
-    exec::run(&request, ctx)
+    exec::run_with(&request, hangup, ctx)
 }

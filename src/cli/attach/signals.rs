@@ -3,6 +3,7 @@
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
+use super::Hangup;
 use crate::cli::client::Client;
 use crate::cli::error::{CliError, report};
 
@@ -13,18 +14,27 @@ pub(crate) const INTERRUPTED: u8 = 130;
 const SIGNALS_MAX: u32 = 2;
 
 /// Forwards the signals to the container with this ID.
-pub(crate) fn forward_to(client: &Client, id: &str) -> Result<(), CliError> {
+pub(crate) fn forward_to(client: &Client, id: &str, hangup: Hangup) -> Result<(), CliError> {
     let (client, kill) = (client.clone(), format!("/containers/{id}/kill"));
-    on_interrupt(Box::new(move |signal, count| {
-        let signal = if count > SIGNALS_MAX { Signal::SIGKILL } else { signal };
-        report(client.post_empty(&format!("{kill}?signal={signal}")).map(drop));
-    }))
+    let others = SigSet::from_iter((hangup == Hangup::Forward).then_some(Signal::SIGHUP));
+    on_signals(
+        others,
+        Box::new(move |signal, count| {
+            let kills = count > SIGNALS_MAX && signal != Signal::SIGHUP;
+            let signal = if kills { Signal::SIGKILL } else { signal };
+            report(client.post_empty(&format!("{kill}?signal={signal}")).map(drop));
+        }),
+    )
 }
 
 /// Calls `handle` on a new thread with each signal and its number in the sequence, from 1. Call this
 /// before starting other threads, which inherit the signal mask.
 pub(crate) fn on_interrupt(handle: Box<dyn Fn(Signal, u32) + Send>) -> Result<(), CliError> {
-    let handled = Signal::SIGINT | Signal::SIGTERM;
+    on_signals(SigSet::empty(), handle)
+}
+
+fn on_signals(others: SigSet, handle: Box<dyn Fn(Signal, u32) + Send>) -> Result<(), CliError> {
+    let handled = others | Signal::SIGINT | Signal::SIGTERM;
     // The relay of a terminal reads SIGWINCH, which this thread would otherwise consume.
     let blocked: SigSet = handled | Signal::SIGWINCH;
     blocked.thread_block().map_err(|error| CliError::Input(error.into()))?;

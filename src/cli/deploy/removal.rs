@@ -7,6 +7,8 @@ use crate::cli::error::{CliError, plain};
 use crate::model::engine::network::NetworkResource;
 use crate::model::engine::payload::Payload;
 use crate::model::engine::service::Service;
+use crate::model::engine::volume::BindClaim;
+use crate::model::local_data::DataLabels;
 
 /// An object to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,11 +17,32 @@ pub(crate) struct Removal {
     pub kind: &'static str,
     pub name: String,
     pub id: String,
+    /// The bind sources that a container of `run` has claimed. Other services keep their claims.
+    pub binds: Vec<String>,
 }
 
 impl Removal {
-    pub(crate) fn of_service(service: &Service) -> Self {
-        Self { kind: "service", name: service.spec.name.clone(), id: service.id.clone() }
+    pub(crate) fn new(kind: &'static str, name: String, id: String) -> Self {
+        Self { kind, name, id, binds: Vec::new() }
+    }
+
+    pub(crate) fn of_service(Service { id, spec, .. }: &Service) -> Self {
+        let mut binds = DataLabels::read(&spec.labels).binds;
+        binds.retain(|_| spec.kind().is_one_off() || spec.kind().is_standalone());
+        Self { binds, ..Self::new("service", spec.name.clone(), id.clone()) }
+    }
+
+    /// Call this once the service's tasks have stopped. The next deploy finds the binds by their content.
+    pub(crate) fn release_binds(&self, client: &Client) -> Result<(), CliError> {
+        for path in self.binds.iter().cloned() {
+            let claim = BindClaim { path, service: self.name.clone(), node_id: String::new() };
+            match client.post("/skep/bind-claims", &claim) {
+                // A concurrent command has taken the name.
+                Err(CliError::Daemon { status: 409, .. }) => {}
+                result => drop(result?),
+            }
+        }
+        Ok(())
     }
 
     /// The name of a service that uses this network, secret or config.
@@ -47,7 +70,7 @@ impl Removal {
 
     /// Announces and removes the object. It may already be gone.
     pub(crate) fn apply(&self, ctx: &mut Context) -> Result<(), CliError> {
-        let Self { kind, name, id } = self;
+        let Self { kind, name, id, .. } = self;
         ctx.print_line(&format!("Removing {kind} {name}"))?;
         match ctx.client.delete(&format!("/{kind}s/{id}")) {
             Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => {
@@ -65,11 +88,11 @@ pub(crate) fn list_removals(client: &Client, stack: &str) -> Result<Vec<Removal>
     let mut groups = vec![services.iter().map(Removal::of_service).collect::<Vec<_>>()];
     for kind in ["secret", "config"] {
         let payloads: Vec<Payload> = cluster::list(client, &format!("/{kind}s"), stack)?;
-        let removal = |it: Payload| Removal { kind, name: it.spec.name, id: it.id };
+        let removal = |it: Payload| Removal::new(kind, it.spec.name, it.id);
         groups.push(payloads.into_iter().map(removal).collect());
     }
     let networks: Vec<NetworkResource> = cluster::list(client, "/networks", stack)?;
-    let removal = |it: NetworkResource| Removal { kind: "network", name: it.name, id: it.id };
+    let removal = |it: NetworkResource| Removal::new("network", it.name, it.id);
     groups.push(networks.into_iter().map(removal).collect());
     groups.iter_mut().for_each(|group| group.sort_by(|a, b| a.name.cmp(&b.name)));
     Ok(groups.concat())

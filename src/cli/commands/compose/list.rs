@@ -18,7 +18,7 @@ use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::tasks::{ObservedTask, observe};
 use crate::cli::text::{capitalize, ellipsis, short_id};
-use crate::model::compose_labels::CONFIG_FILES;
+use crate::model::compose_labels::{CONFIG_FILES, CONTAINER_NAME};
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
@@ -171,6 +171,7 @@ fn container_row(
     let (task, spec) = (replica.task, replica.task.spec.container_spec.clone().unwrap_or_default());
     let (project, key) = (stack_of(&service.spec.labels).unwrap_or(""), key_of(&service.spec));
     let name = container.and_then(|it| it.names.first()).map(|it| it.trim_start_matches('/'));
+    let name = name.or_else(|| spec.labels.get(CONTAINER_NAME).map(String::as_str));
     let name = name.or_else(|| service.spec.kind().is_one_off().then_some(&service.spec.name));
     let name = name.map_or_else(|| format!("{project}-{key}-{}", task.slot.max(1)), str::to_owned);
     let command = container.map_or("", |it| &it.command);

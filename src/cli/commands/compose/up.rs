@@ -84,7 +84,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         keep_definitions: args.no_recreate,
         change_addresses: !args.no_recreate,
         no_start: args.no_start,
-        files: Some(project_files::collect(&project, &files)),
+        files: Some(project_files::collect(&project, &files, &ctx.client)),
         ..DeployOptions::default()
     };
     if let Some(key) = &args.exit_code_from

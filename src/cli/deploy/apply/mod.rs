@@ -52,6 +52,7 @@ pub(super) fn apply(
     if !plan.prune.is_empty() {
         wait_until_stopped(ctx, &plan.stack, pruned)?;
     }
+    plan.prune.iter().try_for_each(|service| service.release_binds(&ctx.client))?;
     files::copy(&plan.data, ctx)?;
     for claim in &plan.data.claims {
         let claimed = ctx.client.post("/skep/bind-claims", claim);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::base::base64;
-use crate::cli::client::encode;
+use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::error::CliError;
@@ -17,7 +17,7 @@ pub(crate) fn path(project: &str) -> String {
 }
 
 /// A project that comes from standard input has no files.
-pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
+pub(crate) fn collect(project: &Project, load: &LoadOptions, client: &Client) -> ProjectFiles {
     if load.files.iter().any(|it| it == STANDARD_INPUT) {
         return ProjectFiles::default();
     }
@@ -41,9 +41,14 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         data: base64::encode(bytes),
         is_executable: load.host.is_executable(path),
     };
-    // Other services need these after a checkout, but a missing one must not fail this command.
-    project.unread_files.iter().for_each(|path| drop(load.host.read(path, FILES_BYTES_MAX)));
-    let files = load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)).collect();
+    // Other services need these after a checkout. A missing one keeps its stored copy.
+    let mut missing = Vec::from_iter(&project.unread_files);
+    missing.retain(|path| load.host.read(path, FILES_BYTES_MAX).is_err());
+    let name = project.root.str_at("name").filter(|_| !missing.is_empty());
+    let stored = name.and_then(|it| client.get::<ProjectFiles>(&path(it)).ok());
+    let mut files = stored.map(|it| it.files).unwrap_or_default();
+    files.retain(|file| missing.iter().any(|it| *it == Path::new(&file.path)));
+    files.extend(load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)));
     ProjectFiles { directory: project.directory.display().to_string(), options, files }
 }
 

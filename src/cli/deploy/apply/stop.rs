@@ -40,7 +40,8 @@ pub(crate) fn remove(
 ) -> Result<(), CliError> {
     shut_down(ctx, project, removed.to_vec(), timeout, |ctx, service| {
         Removal::of_service(service).apply(ctx)
-    })
+    })?;
+    removed.iter().try_for_each(|it| Removal::of_service(it).release_binds(&ctx.client))
 }
 
 /// Applies `write` to each service once its dependents have stopped, and waits for its tasks.

@@ -4,20 +4,22 @@ pub(crate) mod definition;
 
 use std::time::{Duration, Instant};
 
+use nix::libc::EIO;
+
+use super::apply::stop::stop_containers;
 use super::cluster;
+use super::removal::Removal;
 use super::spec::{image_of, stack_of};
 use super::wait::wait_until_stopped;
 use crate::cli::args::container::Attach;
-use crate::cli::attach::{self, signals};
+use crate::cli::attach::{self, Hangup, signals};
 use crate::cli::context::{Context, Destination};
 use crate::cli::error::{CliError, ignore_not_found, plain, report};
-use crate::cli::tasks::describe;
+use crate::cli::tasks::{LOCAL_PATH, describe};
 use crate::model::engine::service::Service;
 use crate::model::engine::task::{LocalTasks, Task};
-use crate::model::engine::volume::BindClaim;
 use crate::model::error_code::ErrorCode;
 use crate::model::image::reference::strip_digest;
-use crate::model::local_data::DataLabels;
 
 /// The interval of the checks for a start is a tenth of the time waited, within these limits.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -70,7 +72,7 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
     }
     let (detach_keys, sig_proxy) = (session.detach_keys.clone(), session.sig_proxy);
     let request = Attach { detach_keys, sig_proxy, no_stdin: false, container };
-    match attach::run(&request, ctx) {
+    match attach::follow(&request, Hangup::Forward, ctx) {
         Err(CliError::Detached) => Ok(()),
         // These can mean a broken connection. With `--rm`, the leader removes the container later.
         Err(CliError::Status(status @ (126 | 255))) if !has_exited_with(ctx, service, status) => {
@@ -80,7 +82,13 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
             );
             Err(fail(plain(text), session.failure_status))
         }
-        result @ (Ok(()) | Err(CliError::Status(_) | CliError::Output(_))) if session.remove => {
+        // A program whose terminal has closed runs on, and the leader removes it after its exit.
+        Err(CliError::Output(error)) if session.remove && error.raw_os_error() != Some(EIO) => {
+            report(stop_containers(&ctx.client, project_of(service), service, 1));
+            report(remove(ctx, service));
+            Err(CliError::Output(error))
+        }
+        result @ (Ok(()) | Err(CliError::Status(_))) if session.remove => {
             report(remove(ctx, service));
             result
         }
@@ -172,20 +180,12 @@ pub(crate) fn remove(ctx: &Context, service: &Service) -> Result<(), CliError> {
     let tasks: Vec<Task> = cluster::list(client, "/tasks", project)?;
     ignore_not_found(client.delete(&format!("/services/{}", service.id)))?;
     wait_until_stopped(&mut ctx.redirected(Destination::Nowhere), project, |id| id == service.id)?;
-    // The next deploy finds the binds by their content.
-    for path in DataLabels::read(&service.spec.labels).binds {
-        let claim = BindClaim { path, service: service.spec.name.clone(), node_id: String::new() };
-        match client.post("/skep/bind-claims", &claim) {
-            // A concurrent command has taken the name.
-            Err(CliError::Daemon { status: 409, .. }) => {}
-            result => drop(result?),
-        }
-    }
+    Removal::of_service(service).release_binds(client)?;
     let (is_own, start) = (|task: &Task| task.service_id == service.id, Instant::now());
     for node in tasks.iter().filter(|it| is_own(it)).map(|it| client.on_node(&it.node_id)) {
         while start.elapsed() < CLEANUP_TIMEOUT
             && node
-                .get_within::<LocalTasks>("/skep/tasks", 2)
+                .get_within::<LocalTasks>(LOCAL_PATH, 2)
                 .is_ok_and(|it| it.tasks.iter().any(is_own))
         {
             std::thread::sleep(POLL_INTERVAL_MIN);

@@ -73,7 +73,7 @@ impl AddressPlanner<'_> {
             let (name, id) = (old.name.clone(), old.id.clone());
             let description = format!("network {name} must be created again, but");
             needed.push(Needed { key: id.clone(), description, taker: "", origin });
-            plan.networks.push(Removal { kind: "network", name, id });
+            plan.networks.push(Removal::new("network", name, id));
         }
         let mut others = retained.to_vec();
         while let Some(Needed { key, description, taker, origin }) = needed.pop() {

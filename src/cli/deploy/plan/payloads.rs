@@ -110,7 +110,7 @@ impl PayloadPlan {
                 current = Some(*version);
             } else if is_in_stack(version) && !is_shared(desired, version) {
                 let (name, id) = (version.spec.name.clone(), version.id.clone());
-                self.superseded.push(Removal { kind: self.kind, name, id });
+                self.superseded.push(Removal::new(self.kind, name, id));
             }
         }
         spec.name = match current {

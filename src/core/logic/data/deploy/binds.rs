@@ -109,7 +109,9 @@ impl Planner<'_> {
         if let Some(node) = node {
             let host = catalog.node_name(node);
             // A renamed directory or a missing disk looks the same as one that the user has deleted.
-            if catalog.record(path).copies.contains_key(&node)
+            let record = catalog.record(path);
+            if record.copies.contains_key(&node)
+                && !record.claims.iter().all(|claim| self.is_void(path, claim))
                 && self.status(path, node).is_some_and(|it| !it.exists)
             {
                 let has_standby = catalog.standbys().iter().any(|it| it.can_replace(path));

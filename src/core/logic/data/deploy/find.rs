@@ -4,7 +4,7 @@ use super::place::Placement;
 use super::service::{Definition, Planned};
 use super::{Planner, pins};
 use crate::base::id::NodeId;
-use crate::logic::data::group::all_slots;
+use crate::logic::data::group::{all_slots, is_finished_run};
 use crate::logic::data::locate::{followed_claim, keep_newest};
 use crate::logic::data::{has_started, local_data, sample_task};
 use crate::model::local_data::{contains, overlaps};
@@ -51,7 +51,8 @@ impl Planner<'_> {
     }
 
     /// Whether a claim protects nothing: its task has not created the volume, or its service has
-    /// left a path that is empty. A path that was in use must be empty on all nodes.
+    /// left a path that is empty. A path that was in use must be empty on all nodes. The output of a
+    /// finished `compose run` may also be gone.
     pub(super) fn is_void(&self, name: &str, claim: &Claim) -> bool {
         let catalog = self.catalog;
         if !is_bind(name) {
@@ -64,10 +65,12 @@ impl Planner<'_> {
             self.nodes_with_content(name).is_empty()
                 && !catalog.standbys().iter().any(|it| it.covers(name))
         };
-        catalog.service(&claim.service).is_none_or(|it| !Definition::of(catalog, it).lists(name))
-            && self
-                .status(name, claim.node)
-                .is_some_and(|it| !it.has_content && (is_unused || (it.exists && is_empty())))
+        let service = catalog.service(&claim.service);
+        let is_finished = service.is_some_and(|it| is_finished_run(catalog, it));
+        (is_finished || service.is_none_or(|it| !Definition::of(catalog, it).lists(name)))
+            && self.status(name, claim.node).is_some_and(|it| {
+                !it.has_content && (is_unused || ((it.exists || is_finished) && is_empty()))
+            })
     }
 
     /// The node on which a service of the stack uses a path without a claim.

@@ -49,8 +49,9 @@ pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: 
     for task in ids.iter().filter_map(|id| tx.task(*id)) {
         // A short task is first reported when it has exited. One from before a release does not count.
         let is_recent = |it: &Arc<Task>| it.should_run() && it.meta.version >= recorded_at;
-        let has_exited =
-            task.status.exit_code.is_some() && tx.store.task(task.id).is_some_and(is_recent);
+        let has_exited = task.status.exit_code.is_some()
+            && record.claim_of(task.service_name.as_str()).is_some()
+            && tx.store.task(task.id).is_some_and(is_recent);
         let is_used = (has_exited || (task.is_active() && has_started(task)))
             && local_data(tx, task).iter().any(|data| data.name == name);
         if let Some(node) = task.node.filter(|node| is_used && record.is_claimed_on(*node)) {
