@@ -299,13 +299,15 @@ fn an_exited_run_keeps_no_directory_and_no_volume_from_its_removal() {
         &node,
         "
   db: {<<: *box, volumes: ['data:/data']}
-  tool: {<<: *box, profiles: [tools], volumes: ['data:/data']}
+  tool: {<<: *box, profiles: [tools], volumes: ['data:/data', './out:/out']}
 volumes: {data: }",
     );
     for removal in ["ps", "ps", "up -d --remove-orphans", "down", "down -v"] {
-        project.ok("run -v ./dump:/dump tool touch /dump/file /data/file");
+        project.ok("run -v ./dump:/dump tool touch /dump/file /out/file /data/file");
         project.ok(removal);
-        fs::remove_dir_all(project.path("dump")).unwrap();
+        for name in ["dump", "out"] {
+            fs::remove_dir_all(project.path(name)).unwrap();
+        }
     }
     assert_eq!([node.ok(&["volume", "ls", "-q"]), node.ok(&["service", "ls", "-q"])], ["", ""]);
 }
@@ -318,6 +320,8 @@ fn run_ends_with_its_terminal_or_its_reader() {
     let args = ["compose", "-f", file.to_str().unwrap(), "run", "--rm", "web", "sh"];
     let mut terminal = Terminal::new(&node, SKEP.as_ref(), &args);
     terminal.wait_for("# ");
+    terminal.send_keys("echo half");
+    terminal.wait_for("half");
     let is_removed = || node.ok(&["service", "ls", "-q"]).is_empty().then_some(());
     drop(terminal);
     node.wait("the shell's removal", is_removed);

@@ -25,7 +25,8 @@ use crate::model::engine::stream::{FRAME_HEADER, StdStream};
 /// Size of the copy buffer.
 const COPY_BUFFER_BYTES: usize = 32 << 10;
 
-const CTRL_D: &[u8] = b"\x04";
+/// Ctrl-U and Ctrl-D, which end a shell whatever its line holds.
+const END_OF_INPUT: &[u8] = b"\x15\x04";
 
 /// Exit code used when the process's status is unknown.
 const UNKNOWN_EXIT_CODE: u8 = 255;
@@ -244,9 +245,12 @@ impl InputForwarder {
         let mut buffer = vec![0; COPY_BUFFER_BYTES];
         // Bypass std's buffer, which would hold data that `poll` cannot see.
         let count = nix::unistd::read(io::stdin().as_fd(), &mut buffer).unwrap_or(0);
+        // A shell discards the keys that arrive while it runs a command.
         let is_hangup = count == 0 && self.hangup == Hangup::Forward;
-        let input = if is_hangup { CTRL_D } else { &buffer[..count] };
-        if self.socket.write_all(input).is_err() || count == 0 {
+        while is_hangup && self.socket.write_all(END_OF_INPUT).is_ok() {
+            std::thread::sleep(std::time::Duration::from_secs(1));
+        }
+        if count == 0 || self.socket.write_all(&buffer[..count]).is_err() {
             self.forward_stdin = false;
             self.close();
         }

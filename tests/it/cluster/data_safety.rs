@@ -33,7 +33,7 @@ fn wait_for_error(manager: &Node, service: &str, text: &str) {
 
 impl Cluster {
     /// Cuts a host's power, calls `while_off` and boots the host again.
-    fn power_cycle(&mut self, n: usize, while_off: impl FnOnce(&Node)) {
+    pub(super) fn power_cycle(&mut self, n: usize, while_off: impl FnOnce(&Node)) {
         run_checked(self.nodes[n].command("ip").args(["link", "del", "eth0"]));
         power_cut(&mut self.nodes[n]);
         while_off(&self.nodes[n]);

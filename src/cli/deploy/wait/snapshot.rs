@@ -71,14 +71,12 @@ impl Snapshot {
     }
 
     fn is_stale(&self, client: &Client) -> bool {
+        let pid = |task: &Task| task.status.container_status.as_ref().map(|it| it.pid);
         let running = || self.tasks.iter().filter(|it| it.verdict.has_process());
         BTreeSet::from_iter(running().map(|it| &it.node_id)).into_iter().any(|node| {
             match client.on_node(node).get_within::<LocalTasks>(tasks::LOCAL_PATH, 2) {
                 Ok(local) => running().filter(|it| it.node_id == *node).any(|task| {
-                    !local
-                        .tasks
-                        .iter()
-                        .any(|it| it.id == task.id && it.verdict(false).has_process())
+                    !local.tasks.iter().any(|it| it.id == task.id && pid(it) == pid(task))
                 }),
                 Err(_) => client
                     .get::<Node>(&format!("/nodes/{node}"))

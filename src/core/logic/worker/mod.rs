@@ -271,6 +271,8 @@ impl Worker {
         let current = |state: &TaskMachine| {
             let mut task = state.task.as_ref().clone();
             task.status = state.status.clone();
+            // After a boot, the recorded status lasts until the task is resumed.
+            task.status.pid = if state.host == HostState::Running { task.status.pid } else { 0 };
             if state.unassigned {
                 task.desired = task.desired.max(TaskState::Shutdown);
             }

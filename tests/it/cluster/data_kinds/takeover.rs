@@ -2,15 +2,10 @@
 
 use std::fs;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use super::KINDS;
 use super::fixture::{PI1, PI2, Site};
 use crate::cluster::address;
 use crate::crash_recovery::power_cut;
-use crate::node::Node;
-use crate::service::task_pid;
 
 const ADD: &str = "volume standby add --interval 1h --max-pause 20s DATA";
 const BACKUP: &str = "--passphrase-file ~/passphrase ~/swarm.skep";
@@ -296,10 +291,7 @@ fn a_start_right_after_a_boot_does_not_trust_the_states_from_before_it() {
     wait_for_two_managers(&site);
     for line in ["compose up -d", "compose start", "compose up --wait"] {
         site.wait_on("db", PI1);
-        let pid = task_pid(&site.cluster.nodes[PI2].wait_running("app_db", 1)[0]);
-        site.cluster.nodes.iter_mut().for_each(|node| _ = node.stop_daemon());
-        kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
-        site.cluster.nodes.iter_mut().rev().for_each(Node::start_daemon);
+        [PI2, PI1].into_iter().for_each(|n| site.cluster.power_cycle(n, |_| {}));
         site.run(line);
         site.run("compose exec -T db true");
     }

@@ -81,6 +81,14 @@ impl Planner<'_> {
         for found @ Found { service, name: path, .. } in
             placement.found.iter().filter(|it| is_bind(&it.name))
         {
+            // The job of `compose run` stands in for its service, whose claim would outlive it.
+            let is_job = |it: &Found<'_>| it.name == *path && it.service.kind().is_one_off();
+            if service.context.is_skipped
+                && service.old.is_none()
+                && placement.found.iter().any(is_job)
+            {
+                continue;
+            }
             if is_written && self.catalog.has_level(LEVEL, &[]) {
                 let mut claims = self.catalog.record(path).claims.clone();
                 let void = claims.extract_if(.., |claim| self.is_void(path, claim));

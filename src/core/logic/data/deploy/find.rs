@@ -61,15 +61,14 @@ impl Planner<'_> {
                 || (claim.provisional.is_some() && is_absent);
         }
         let is_unused = !catalog.record(name).copies.contains_key(&claim.node);
-        let is_empty = || {
-            self.nodes_with_content(name).is_empty()
-                && !catalog.standbys().iter().any(|it| it.covers(name))
-        };
+        let has_standby = || catalog.standbys().iter().any(|it| it.covers(name));
+        let is_empty = || self.nodes_with_content(name).is_empty();
         let service = catalog.service(&claim.service);
         let is_finished = service.is_some_and(|it| is_finished_run(catalog, it));
         (is_finished || service.is_none_or(|it| !Definition::of(catalog, it).lists(name)))
             && self.status(name, claim.node).is_some_and(|it| {
-                !it.has_content && (is_unused || ((it.exists || is_finished) && is_empty()))
+                let is_left = is_finished || (it.exists && is_empty());
+                !it.has_content && (is_unused || (is_left && !has_standby()))
             })
     }
 
