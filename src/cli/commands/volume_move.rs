@@ -310,12 +310,17 @@ fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
 
 /// The moves, with their progress if the leader responds.
 fn fetch(client: &Client) -> Result<Vec<VolumeMove>, CliError> {
-    let list: VolumeMoveList = client.get(PATH)?;
-    if list.leader_id.is_empty() {
-        return Ok(list.moves);
+    let VolumeMoveList { mut moves, leader_id, .. } = client.get(PATH)?;
+    let ask = || client.on_node(&leader_id).get_within(PATH, PROGRESS_TIMEOUT_SECS).ok();
+    let leader: VolumeMoveList = (!leader_id.is_empty()).then(ask).flatten().unwrap_or_default();
+    // The leader knows of a start before this manager does, which serves the user's next command.
+    for newer in leader.moves {
+        if let Some(own) = moves.iter_mut().find(|it| (it.id, it.phase) == (newer.id, newer.phase))
+        {
+            *own = VolumeMove { starting: std::mem::take(&mut own.starting), ..newer };
+        }
     }
-    let from_leader = client.on_node(&list.leader_id).get_within(PATH, PROGRESS_TIMEOUT_SECS);
-    Ok(from_leader.unwrap_or(list).moves)
+    Ok(moves)
 }
 
 fn move_row(it: &VolumeMove) -> Row {
