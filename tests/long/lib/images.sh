@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Builds images from this machine's programs.
 
-# Packs the directory ROOT as ROOT.tar, in the format of `docker save`.
+# Packs the directory ROOT as ROOT.tar, in the format of `docker save`. CREATED sets its creation time.
 #   usage: pack_image ROOT NAME:TAG CONFIG_JSON ARCHITECTURE
 pack_image() {
   local parts=$1.parts digest
@@ -9,7 +9,8 @@ pack_image() {
   tar -C "$1" -cf "$parts/layer.tar" .
   digest=$(sha256sum <"$parts/layer.tar")
   jq -n --argjson config "$3" --arg architecture "$4" --arg layer "sha256:${digest%% *}" \
-    '{os: "linux", $architecture, $config, rootfs: {type: "layers", diff_ids: [$layer]}}' >"$parts/config.json"
+    '{os: "linux", $architecture, $config, rootfs: {type: "layers", diff_ids: [$layer]}}
+      + if env.CREATED then {created: env.CREATED} else {} end' >"$parts/config.json"
   jq -n --arg name "$2" '[{Config: "config.json", RepoTags: [$name], Layers: ["layer.tar"]}]' >"$parts/manifest.json"
   tar -C "$parts" -cf "$1.tar" manifest.json config.json layer.tar
 }

@@ -1,0 +1,18 @@
+#!/bin/sh
+# The application of the walk. With /data, it first migrates that. A broken image damages the data.
+version=$(cat /version)
+if [ -d /data ]; then
+  if [ -e /broken ]; then
+    echo "the broken version $version has run" >>/data/faults
+    exit 1
+  fi
+  last=$(sort -n /data/versions | tail -n 1)
+  [ "$version" -ge "${last:-0}" ] || echo "version $version has run on the data of $last" >>/data/faults
+  echo "$version" >>/data/versions
+  touch /data/rows /data/faults
+  sync /data/versions /data/rows /data/faults /data
+fi
+echo "version $version, edit $EDIT, file $(cat /app.conf 2>/dev/null || echo "$EDIT")" >/www/state
+trap 'exit 0' TERM
+httpd -f -p 80 -h /www &
+wait
