@@ -194,13 +194,17 @@ routes! {
     ImageHistory(&'a str): Full,
     /// `/images/{name}/tag`
     ImageTag(&'a str): Full,
+    /// `POST /skep/pinned-tag`, which Docker does not have
+    PinnedTag: Peer,
     /// `/images/{name}/get`, or `/images/get`
     ImageSave(Option<&'a str>): Full,
     /// `DELETE /images/{name}`
-    ImageRemove(&'a str): Full,
+    ImageRemove(&'a str): Peer,
     /// `/distribution/{name}/json`
     // The lookup uses the cluster's credentials.
     Distribution(&'a str): Full,
+    /// `GET /skep/image-variants`, which Docker does not have
+    ImageVariants: Full,
     /// `GET /volumes`
     Volumes: ReadOnly,
     /// `/volumes/create`
@@ -255,6 +259,10 @@ routes! {
     ProjectFiles: Full,
     /// `POST /skep/project-files`
     ProjectFilesUpdate: Full,
+    /// `GET /skep/removed-services`, which Docker does not have
+    RemovedServices: Full,
+    /// `DELETE /skep/removed-services`
+    RemovedServicesForget: Full,
     /// A Docker endpoint that skep does not implement.
     Unimplemented: Full,
     /// An unknown path.
@@ -342,6 +350,8 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "restore-points") => Route::RestorePoints,
         ("skep", "detached-copies") => Route::DetachedCopies,
         ("skep", "project-files") => Route::ProjectFiles,
+        ("skep", "image-variants") => Route::ImageVariants,
+        ("skep", "removed-services") => Route::RemovedServices,
         ("images", "json") => Route::Images,
         ("secrets", "") => Route::Payloads(Secret),
         ("configs", "") => Route::Payloads(Config),
@@ -407,6 +417,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "restore-points") => Route::RestorePointCopy,
         ("skep", "detached-copies") => Route::DetachedCopyChange,
         ("skep", "project-files") => Route::ProjectFilesUpdate,
+        ("skep", "pinned-tag") => Route::PinnedTag,
         ("skep", "takeover-plan") => Route::TakeoverPlan,
         ("skep", rest) if rest.starts_with("standbys/") => {
             match rest.strip_prefix("standbys/")?.split_once('/')? {
@@ -461,6 +472,7 @@ fn delete<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("secrets", id) => Route::PayloadRemove(Secret, id),
         ("configs", id) => Route::PayloadRemove(Config, id),
         ("skep", "registry-auth") => Route::RegistryAuthRemove,
+        ("skep", "removed-services") => Route::RemovedServicesForget,
         ("skep", rest) if rest.starts_with("volume-moves/") => {
             Route::VolumeMoveCancel(rest.strip_prefix("volume-moves/")?)
         }

@@ -1,12 +1,12 @@
 //! Pulls an image, or pins a service's image to the digest of its tag as Docker's client does.
 
 use crate::cli::args::image::Pull;
-use crate::cli::client::{Payload, encode};
+use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, ignore_not_found};
 use crate::cli::output::pull_progress;
-use crate::model::engine::image::DistributionInspect;
+use crate::model::engine::image::{DistributionInspect, ImageInspect};
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
 use crate::model::error_code::ErrorCode;
 use crate::model::image::reference::{Reference, has_tag};
@@ -14,6 +14,9 @@ use crate::model::image::reference::{Reference, has_tag};
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
 /// never pinned.
 const BUILTIN_IMAGE: &str = "skep/hello";
+
+/// A node that is silent for this long counts as unreachable.
+pub(crate) const NODE_TIMEOUT_SECS: u64 = 10;
 
 /// The outcome of [`pin`]. The daemon needs it to choose an image for a tag without a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,8 +146,49 @@ fn warn(ctx: &mut Context, image: &str, cause: &str) -> Result<(), CliError> {
     ))
 }
 
+/// What a pull does with the layers that the node already has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stored {
+    /// It reads all of them, and replaces damaged files.
+    Repair,
+    Trust,
+}
+
+/// Pulls `NAME:TAG@DIGEST` on a node that lacks it, with the user's login or else the cluster's.
+pub(crate) fn pull_pinned(node: &Client, image: &str, ctx: &mut Context) -> Result<(), CliError> {
+    if inspect(node, image).is_some() {
+        return Ok(());
+    }
+    let node = node.with_registry_auth(registry_auth::header_or_warn(ctx, image)?.as_deref());
+    let path = format!("/images/create?fromImage={}&storedAuth=1&trustStored=1", encode(image));
+    let quiet = !ctx.is_terminal;
+    pull_progress::render(node.stream("POST", &path, Payload::None)?.body, ctx, quiet)
+}
+
+pub(crate) fn inspect(node: &Client, image: &str) -> Option<ImageInspect> {
+    node.get_within(&format!("/images/{}/json", encode(image)), NODE_TIMEOUT_SECS).ok()
+}
+
+/// Moves this node's tag to `pinned`, if it has pulled another image under the tag. Creation times
+/// need not order the two, so a later command could go back to the other one.
+pub(crate) fn move_own_tag(ctx: &Context, pinned: &str) -> Result<(), CliError> {
+    let Some((tag, digest)) = pinned.split_once('@') else { return Ok(()) };
+    let own = inspect(&ctx.client, tag).unwrap_or_default().repo_digests;
+    if own.is_empty() || own.iter().any(|it| it.ends_with(digest)) {
+        return Ok(());
+    }
+    let pulled = pull_pinned(&ctx.client, pinned, &mut ctx.for_progress());
+    move_tag(&ctx.client, pinned).and(pulled)
+}
+
+/// Gives the tag of `pinned` to that image on a node, or removes the tag if the node lacks the image.
+pub(crate) fn move_tag(node: &Client, pinned: &str) -> Result<(), CliError> {
+    // Release 0.8.0 lacks the route.
+    ignore_not_found(node.post_empty(&format!("/skep/pinned-tag?image={}", encode(pinned))))
+}
+
 /// Downloads an image from a registry.
-pub(crate) fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn pull(args: &Pull, stored: Stored, ctx: &mut Context) -> Result<(), CliError> {
     let image = &args.image;
     let (name, tag) = match image.split_once('@') {
         Some((name, digest)) => (name.to_owned(), digest.to_owned()),
@@ -161,6 +205,9 @@ pub(crate) fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
         }
     };
     let mut path = format!("/images/create?fromImage={}&tag={}", encode(&name), encode(&tag));
+    if stored == Stored::Trust {
+        path.push_str("&trustStored=1");
+    }
     if let Some(platform) = &args.platform {
         path.push_str(&format!("&platform={}", encode(platform)));
     }

@@ -25,6 +25,7 @@ pub mod output;
 pub mod parse;
 mod tasks;
 mod text;
+mod update_lock;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -177,7 +178,7 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Logout(args) => login::logout(&args, ctx),
         Command::Network(network) => network::run(network.command, ctx),
         Command::Node(node) => node::run(node.command, ctx),
-        Command::Pull(pull) => images::pull(&pull, ctx),
+        Command::Pull(pull) => images::pull(&pull, images::Stored::Repair, ctx),
         Command::Secret(secret) => payload::secret(secret.command, ctx),
         Command::Service(service) => service::run(service.command, ctx),
         Command::Stack(stack) => stack::run(stack.command, ctx),

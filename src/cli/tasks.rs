@@ -25,6 +25,8 @@ pub(crate) struct ObservedTask {
     task: Task,
     pub verdict: Verdict,
     pub is_node_down: bool,
+    /// Its node is down or not connected.
+    pub is_node_absent: bool,
 }
 
 impl std::ops::Deref for ObservedTask {
@@ -47,7 +49,7 @@ impl ObservedTask {
         {
             task.status.state = TaskState::Pending;
         }
-        Self { task, verdict, is_node_down: down.is_some() }
+        Self { task, verdict, is_node_down: down.is_some(), is_node_absent: down.is_some() }
     }
 }
 
@@ -70,6 +72,7 @@ pub(crate) fn observe(mut tasks: Vec<Task>, nodes: &[Node]) -> Vec<ObservedTask>
     };
     let observe = |task: &Task| {
         let mut observed = ObservedTask::new(task.clone(), down(task));
+        observed.is_node_absent = nodes.iter().any(|it| it.id == task.node_id && it.status.state != NodeState::Ready);
         if let Some(node) = down(task).filter(|_| observed.verdict == Verdict::Lost)
             && task.slot > 0
             && task.desired_state == TaskState::Running

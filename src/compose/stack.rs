@@ -11,8 +11,6 @@ use crate::model::engine::standby::StandbyRequest;
 use crate::model::image::platform::Platform;
 pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 
-/// Docker's label for a service's image as the file names it.
-pub(crate) const LABEL_IMAGE: &str = "com.docker.stack.image";
 
 /// Starts a network mode that names a container outside the file. A deploy resolves it to a service.
 pub(crate) const CONTAINER_PREFIX: &str = "container:";
@@ -64,6 +62,9 @@ impl Origin {
     }
 }
 
+/// The start of the constraints that `platform` becomes.
+pub(crate) const ARCHITECTURE_CONSTRAINT: &str = "node.platform.arch";
+
 /// A service, and what a deploy needs to know beyond its spec.
 #[derive(Clone, Debug, Default)]
 pub struct Service {
@@ -72,6 +73,8 @@ pub struct Service {
     pub depends_on: Vec<Dependency>,
     /// The effect of `pull_policy`.
     pub resolve_image: Option<ResolveImage>,
+    /// The file's `platform`.
+    pub platform: Option<Platform>,
     /// Relative paths that the service mounts, resolved. Only the deploying node has them.
     pub local_paths: Vec<PathBuf>,
     /// The file declares that all nodes have the sources of the service's bind mounts.

@@ -1,4 +1,4 @@
-//! Removes images under disk pressure, as `logic::image_gc` decides.
+//! Removes superseded images, and others under disk pressure, as `logic::image_gc` decides.
 //!
 //! There is no timer. The image store calls the collector before and after a pull or load, and on
 //! the writing thread when a write would use the reserve. That write then continues, so even a load
@@ -11,6 +11,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::host::images::Trigger;
+use crate::model::image::collection::ImageNames;
 use super::engine::membership::Membership;
 use super::handle::{Handle, Shared, SwarmState};
 use super::host::Host;
@@ -34,20 +36,22 @@ type LastWarning = Option<(Instant, BTreeMap<Kept, usize>)>;
 struct Collection<'a> {
     host: &'a Host,
     handle: &'a Handle,
-    blocked_write: Option<u64>,
 }
 
 /// Makes the image store call the collector.
 pub(super) fn install(host: &Arc<Host>, shared: &Arc<Shared>) {
     // Both own the store, which owns the callback.
     let (weak_host, shared) = (Arc::downgrade(host), Arc::downgrade(shared));
-    // The lock lets one collection run at a time.
+    // The lock lets one collection for space run at a time.
     let last_warning = Mutex::new(None);
-    host.images.set_collector(Box::new(move |blocked_write| {
+    host.images.set_collector(Box::new(move |trigger| {
         let (Some(host), Some(shared)) = (weak_host.upgrade(), shared.upgrade()) else { return };
-        let mut last_warning = last_warning.lock();
-        let collection = Collection { host: &host, handle: &Handle::new(shared), blocked_write };
-        if let Err(error) = collection.run(&mut last_warning) {
+        let collection = Collection { host: &host, handle: &Handle::new(shared) };
+        let result = match trigger {
+            Trigger::Space(blocked_write) => collection.free_space(blocked_write, &mut last_warning.lock()),
+            Trigger::NewImage => collection.remove_superseded(),
+        };
+        if let Err(error) = result {
             log::warn!("cannot collect unused images: {}", error_chain::format(&*error));
         }
     }));
@@ -56,14 +60,35 @@ pub(super) fn install(host: &Arc<Host>, shared: &Arc<Shared>) {
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 impl Collection<'_> {
-    fn run(&self, last_warning: &mut LastWarning) -> Result<()> {
+    /// Without a manager's response, it leaves the images to the next call.
+    fn remove_superseded(&self) -> Result<()> {
+        let find = || -> Result<Vec<ImageNames>> {
+            let task_uses = image_gc::task_uses(&records::task_images(&self.host.data)?);
+            let images = self.host.images.local_images();
+            Ok(image_gc::superseded(&images, &task_uses).into_iter().map(|it| it.names.clone()).collect())
+        };
+        let candidates = find()?;
+        let rpc = self.handle.rpc().ok().filter(|_| !candidates.is_empty());
+        let Some(Ok(uses)) = rpc.map(|it| it.query_image_uses(candidates.clone())) else {
+            return Ok(());
+        };
+        // An image may have been tagged or used in the meantime.
+        for image in find()?.iter().filter(|it| candidates.contains(it)) {
+            if !uses.referenced.contains(&image.id) {
+                self.remove_image(image.id, "a later one has replaced it")?;
+            }
+        }
+        Ok(())
+    }
+
+    fn free_space(&self, blocked_write: Option<u64>, last_warning: &mut LastWarning) -> Result<()> {
         let store = &self.host.images;
-        if self.blocked_write.is_some() {
+        if blocked_write.is_some() {
             store.remove_orphans()?;
             store.remove_partial_downloads()?;
         }
         let disk = store.disk_space()?;
-        let is_needed = match self.blocked_write {
+        let is_needed = match blocked_write {
             // Another thread's collection may have freed enough.
             Some(bytes) => disk.free < disk.reserve.saturating_add(bytes),
             None => image_gc::is_under_pressure(disk),
@@ -82,7 +107,7 @@ impl Collection<'_> {
         }
         let plan = image_gc::plan(&Situation {
             disk,
-            blocked_write: self.blocked_write,
+            blocked_write,
             images: &images,
             task_uses: &task_uses,
             cluster_uses: cluster_uses.as_ref().ok(),
@@ -130,26 +155,31 @@ impl Collection<'_> {
             if store.disk_space()?.free >= plan.target {
                 break;
             }
-            // A task may have started since the plan was made. An unreadable record keeps the image.
-            let in_use = || {
-                records::images_in_use(&self.host.data, TaskUse::Active)
-                    .unwrap_or_else(|_| InUse::from([(*id, String::new())]))
-            };
-            let removed = match store.remove(&id.to_string(), true, &in_use) {
-                Err(it) if matches!(it.kind(), ErrorKind::Conflict | ErrorKind::NotFound) => {
-                    continue;
-                }
-                removed => removed?,
-            };
-            has_removed = true;
-            let name = match removed.into_iter().next() {
-                Some(Removed::Untagged(name)) => name,
-                Some(Removed::Deleted(_)) | None => id.short(),
-            };
-            log::info!("removed the unused image {name} because disk space is low");
-            let event = Event::new(Kind::Image, Scope::Local, "delete", id).with("name", &name);
-            self.host.event_log.publish([event]);
+            has_removed |= self.remove_image(*id, "disk space is low")?;
         }
         Ok(has_removed)
+    }
+
+    /// Returns false if the image is gone or in use.
+    fn remove_image(&self, id: Digest, reason: &str) -> Result<bool> {
+        // A task may have started since the decision. An unreadable record keeps the image.
+        let in_use = || {
+            records::images_in_use(&self.host.data, TaskUse::Active)
+                .unwrap_or_else(|_| InUse::from([(id, String::new())]))
+        };
+        let removed = match self.host.images.remove(&id.to_string(), true, &in_use) {
+            Err(it) if matches!(it.kind(), ErrorKind::Conflict | ErrorKind::NotFound) => {
+                return Ok(false);
+            }
+            removed => removed?,
+        };
+        let name = match removed.into_iter().next() {
+            Some(Removed::Untagged(name)) => name,
+            Some(Removed::Deleted(_)) | None => id.short(),
+        };
+        log::info!("removed the unused image {name} because {reason}");
+        let event = Event::new(Kind::Image, Scope::Local, "delete", &id).with("name", &name);
+        self.host.event_log.publish([event]);
+        Ok(true)
     }
 }

@@ -45,6 +45,20 @@ pub(crate) fn busybox_archive_with(
 
 /// A docker-archive with one image of the files in `root` and this configuration.
 pub(crate) fn archive(tarball: &Path, name: &str, root: &Path, config: &serde_json::Value) {
+    archive_for(ARCHITECTURE, tarball, name, root, config);
+}
+
+/// The OCI name of this machine's architecture.
+pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+
+/// Like [`archive`], for an image that declares this architecture whatever its files are.
+pub(crate) fn archive_for(
+    architecture: &str,
+    tarball: &Path,
+    name: &str,
+    root: &Path,
+    config: &serde_json::Value,
+) {
     let stage = root.with_extension("image");
     fs::create_dir_all(&stage).expect("stage");
     // The same files must give the same digest on every node.
@@ -55,7 +69,7 @@ pub(crate) fn archive(tarball: &Path, name: &str, root: &Path, config: &serde_js
     let sum = ring::digest::digest(&ring::digest::SHA256, &layer);
     let digest: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let config = serde_json::json!({
-        "architecture": std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64"),
+        "architecture": architecture,
         "os": "linux",
         "created": "2020-01-01T00:00:00Z",
         "config": config,

@@ -204,7 +204,7 @@ fn restart(policy: &RestartPolicy) -> task_json::RestartPolicy {
     }
 }
 
-fn placement(placement: &Placement) -> task_json::Placement {
+pub(crate) fn placement(placement: &Placement) -> task_json::Placement {
     let spread = |descriptor: &String| task_json::PlacementPreference {
         spread: Some(task_json::SpreadOver { spread_descriptor: descriptor.clone() }),
     };

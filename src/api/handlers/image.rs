@@ -11,13 +11,13 @@ use std::time::Instant;
 use super::image_filter::{CreatedRange, created, filter_references};
 use super::prune::{self, PruneFilter};
 use super::registry_auth;
-use crate::api::Api;
-use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
+use crate::api::{Api, convert};
 use crate::daemon::engine::Engine;
-use crate::model::engine::image::ImagesPruneReport;
+use crate::host::images::PullRequest;
+use crate::model::engine::image::{ImageVariants, ImagesPruneReport, PlatformManifest};
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
 use crate::model::error_code::ErrorCode;
 use crate::model::event::{Event, Kind, Scope};
@@ -90,6 +90,12 @@ pub(super) fn tag(
     Ok(Reply::empty(201))
 }
 
+/// `POST /skep/pinned-tag?image=NAME:TAG@DIGEST`: makes this node's tag agree with a service.
+pub(super) fn follow_pin(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    engine.images().follow_pin(&reference(request.query.text("image"))?)?;
+    Ok(Reply::empty(204))
+}
+
 /// Parses the `platform` parameters, each an OCI platform in JSON.
 pub(super) fn platforms(request: &ApiRequest<'_>) -> Result<Vec<Platform>, ApiError> {
     let parse = |text: &str| {
@@ -153,7 +159,8 @@ fn publish_removals(engine: &dyn Engine, before: &[ImageRecord], removed: &[Remo
     engine.events().publish(events);
 }
 
-/// `POST /images/create?fromImage=&tag=`: pulls an image and streams the progress.
+/// `POST /images/create?fromImage=&tag=`: pulls an image and streams the progress. It repairs the
+/// stored layers, unless the query has `trustStored`.
 pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let platform = match request.query.text("platform") {
         "" => None,
@@ -177,14 +184,14 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
     if credentials.is_none() && request.query.flag("storedAuth") {
         credentials = registry_auth::stored(api.engine.as_ref(), &reference);
     }
+    let verify_stored = !request.query.flag("trustStored");
     let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
     Ok(Reply::json_lines(move |out| {
         let mut lines = ProgressWriter { out, error: None };
-        let (images, platform) = (api.engine.images(), platform.as_ref());
-        let mut on_event = |event| lines.event(event);
-        let result =
-            images.pull(platform, &reference, credentials.as_ref(), &disconnected, &mut on_event);
-        match result {
+        let (platform, credentials) = (platform.as_ref(), credentials.as_ref());
+        let request = PullRequest::new(&reference, &disconnected);
+        let request = PullRequest { platform, credentials, verify_stored, ..request };
+        match api.engine.images().pull(&request, &mut |event| lines.event(event)) {
             Ok(()) => {
                 let tagged = reference.clone().with_default_tag();
                 api.engine.events().publish([event("pull", &tagged, &reference.familiar_name())]);
@@ -268,6 +275,24 @@ pub(super) fn distribution(
         }
     })?;
     Ok(Reply::json(&convert::image::distribution(&manifest)))
+}
+
+/// `GET /skep/image-variants?image=NAME`. It asks the registry unless this node has the digest.
+pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let (image, store) = (reference(request.query.text("image"))?, engine.images());
+    let stored = image.digest().map(|digest| (digest, store.stored_variants(digest)));
+    let (digest, variants) = match stored.filter(|it| !it.1.is_empty()) {
+        Some(stored) => stored,
+        None => {
+            let login = registry_auth::from_header(request)?;
+            let login = login.or_else(|| registry_auth::stored(engine, &image));
+            store.distribution(&image, login.as_ref()).map(|it| (it.digest, it.variants))?
+        }
+    };
+    let manifests = variants.iter().filter(|it| it.platform.os == "linux").map(|it| {
+        PlatformManifest { platform: it.platform.to_string(), digest: it.manifest.to_string() }
+    });
+    Ok(Reply::json(&ImageVariants { digest: digest.to_string(), manifests: manifests.collect() }))
 }
 
 pub(super) fn reference(text: &str) -> Result<Reference, ApiError> {

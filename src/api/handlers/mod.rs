@@ -21,6 +21,7 @@ mod node;
 mod payload;
 pub(super) mod present_image;
 mod project_files;
+mod project_record;
 mod prune;
 mod registry_auth;
 mod service;
@@ -82,6 +83,8 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::RestoreStatus => backup::status(engine),
         Route::TakeoverPlan => backup::plan_takeover(engine, request),
         Route::ProjectFiles => project_files::get(engine, request),
+        Route::RemovedServices => project_record::list(engine, request),
+        Route::RemovedServicesForget => project_record::forget(engine, request),
         Route::ProjectFilesUpdate => project_files::set(engine, request),
         Route::DetachedCopies => detached_copy::list(engine),
         Route::DetachedCopyChange => detached_copy::change(engine, request),
@@ -143,6 +146,8 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ImageHistory(name) => image::history(engine, name, request),
         Route::ImageTag(name) => image::tag(engine, name, request),
         Route::ImageSave(name) => image_save::save(engine, name, request),
+        Route::ImageVariants => image::variants(engine, request),
+        Route::PinnedTag => image::follow_pin(engine, request),
         Route::ImagePull => image::pull(api, request),
         Route::ImageLoad => image::load(engine, request),
         Route::ImagesPrune => image::prune(engine, request),

@@ -1,7 +1,7 @@
 //! Pins the service of a deploy to an image that the cluster already has, without a pull.
 //!
 //! `POST /skep/services/check` selects this with `presentImage`. If the service keeps its tag, the
-//! client sends the image that the service has now.
+//! client sends the image that the service has now, or had before its removal.
 
 use std::sync::Arc;
 
@@ -68,11 +68,14 @@ pub(super) fn resolve(
     };
     let Some(requested) = image_of(template) else { return Ok(None) };
     let tag = requested.clone().without_digest();
-    let current = current_image(service).filter(|it| *it == requested);
     let engine = api.engine.as_ref();
     let survey =
         api.last_survey.get(request.query.text("deploy"), || engine.peers().survey_images(view));
     let survey = with_tag_time(engine, view, &tag, survey);
+    let is_recorded = service.is_none() && requested.digest().is_some();
+    let is_absent = is_recorded && copies(view, &survey, &requested).is_empty();
+    let current = current_image(service).filter(|it| *it == requested);
+    let current = current.or_else(|| (is_recorded && !is_absent).then(|| requested.clone()));
     let mut pulled = pulled_tags::candidates(view, &survey, &tag, requested.digest());
     let keeps_own_copies = current.as_ref().is_some_and(|it| it.digest().is_none())
         && pulled.newest.is_none_or(|it| {
@@ -107,8 +110,9 @@ pub(super) fn resolve(
         (policy == Policy::Missing)
             .then(|| engine.images().distribution(reference, credentials.as_ref()))
     };
-    let confirmed = (!pulled.ambiguous.is_empty()).then(|| ask(&tag)?.ok()).flatten();
-    let chosen = match confirmed.filter(|it| pulled.ambiguous.contains(&it.digest)) {
+    // As on one host, a removed image is pulled again. Other copies of its tag may be older.
+    let confirmed = (is_absent || !pulled.ambiguous.is_empty()).then(|| ask(&tag)?.ok()).flatten();
+    let chosen = match confirmed.filter(|it| is_absent || pulled.ambiguous.contains(&it.digest)) {
         Some(found) => Some((found.digest, platforms(found))),
         None => pulled.newest.and_then(|copy| {
             let digest = copy.image.digest;

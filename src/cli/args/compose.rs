@@ -587,7 +587,7 @@ pub struct Up {
 }
 
 /// Update services to the newest images of their tags, and roll back if one fails
-#[derive(Debug, FromArgs, ArgsInfo)]
+#[derive(Clone, Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "update", note = "[SERVICE...]")]
 pub struct Update {
     /// list the outdated services, and change nothing

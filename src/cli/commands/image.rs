@@ -11,7 +11,7 @@ use crate::cli::client::query::Filters;
 use crate::cli::client::{Payload, encode};
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
-use crate::cli::images::pull;
+use crate::cli::images::{Stored, pull};
 use crate::cli::json;
 use crate::cli::output::format::{self, Listing, Row, row};
 use crate::cli::output::progress_bar::ProgressBar;
@@ -39,7 +39,7 @@ pub(crate) fn run(command: ImageCommand, ctx: &mut Context) -> Result<(), CliErr
         ImageCommand::Load(args) => load(&args, ctx),
         ImageCommand::Ls(args) => list(&args, ctx),
         ImageCommand::Prune(args) => prune(&args, ctx),
-        ImageCommand::Pull(args) => pull(&args, ctx),
+        ImageCommand::Pull(args) => pull(&args, Stored::Repair, ctx),
         ImageCommand::Rm(args) => remove(&args, ctx),
         ImageCommand::Save(args) => image_save::run(&args, ctx),
         ImageCommand::Tag(args) => tag(&args, ctx),

@@ -1,14 +1,14 @@
 //! The objects of the cluster that a stack command works with.
 
 use crate::cli::client::query::Filters;
-use crate::cli::client::{Client, data};
+use crate::cli::client::{Client, data, encode};
 use crate::cli::error::CliError;
 use crate::cli::tasks::{self, ObservedTask};
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::network::NetworkResource;
 use crate::model::engine::node::Node;
 use crate::model::engine::reflect::Reflect;
-use crate::model::engine::service::Service;
+use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 
 /// The state against which a deploy is planned.
@@ -16,6 +16,8 @@ use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 pub(crate) struct Cluster {
     pub nodes: Vec<Node>,
     pub services: Vec<Service>,
+    /// What the project's record has of its removed services. Only a Compose deploy fetches it.
+    pub removed: Vec<ServiceSpec>,
     pub networks: Vec<NetworkResource>,
     pub volumes: Vec<ClusterVolume>,
     /// The claimed bind sources.
@@ -31,6 +33,7 @@ impl Cluster {
         let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
         Ok(Self {
             services: client.get("/services")?,
+            removed: Vec::new(),
             networks: client.get("/networks")?,
             volumes,
             binds,
@@ -38,6 +41,11 @@ impl Cluster {
             nodes,
             feature_level: data::feature_level(client)?,
         })
+    }
+
+    pub(crate) fn fetch_with_record(client: &Client, project: &str) -> Result<Self, CliError> {
+        let cluster = Self::fetch(client, project)?;
+        Ok(Self { removed: removed_services(client, project)?, ..cluster })
     }
 
     pub(crate) fn service(&self, name: &str) -> Option<&Service> {
@@ -55,6 +63,20 @@ impl Cluster {
     pub(crate) fn copies(&self, volume: &str) -> impl Iterator<Item = &ClusterVolume> {
         self.volumes.iter().filter(move |copy| copy.name == volume)
     }
+}
+
+pub(crate) fn record_path(project: &str) -> String {
+    format!("/skep/removed-services?project={}", encode(project))
+}
+
+/// The removed services in the project's record. A manager of an older release has none.
+pub(crate) fn removed_services(
+    client: &Client,
+    project: &str,
+) -> Result<Vec<ServiceSpec>, CliError> {
+    client
+        .get(&record_path(project))
+        .or_else(|it| if it.is_not_found() { Ok(Vec::new()) } else { Err(it) })
 }
 
 /// The filter value that selects the objects of a stack.

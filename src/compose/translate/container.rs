@@ -21,7 +21,7 @@ const CONTAINER_CREATORS: [(&[&str], &str); 3] = [
     (
         &["watchtower", "ouroboros"],
         "it stops outdated services and never updates them. Remove it, and schedule 'skep compose \
-         pull' and 'skep compose up -d'",
+         update'",
     ),
     (
         &["nextcloud/all-in-one", "nextcloud-releases/all-in-one"],

@@ -1,9 +1,9 @@
 //! Scheduling settings: the `deploy` section, and the service-level keys that duplicate it.
 //! Where both are given, `deploy` wins.
 //!
-//! `platform` becomes a constraint. A 64-bit node satisfies a 32-bit platform of its family, but
-//! prefers its own variant of the image.
+//! `platform` becomes a constraint. A 64-bit node satisfies a 32-bit platform of its family.
 
+use crate::compose::stack::ARCHITECTURE_CONSTRAINT;
 use super::field::Field;
 use crate::base::units::NANO_CPUS;
 use crate::compose::stack::Defaults;
@@ -193,6 +193,6 @@ pub(super) fn placement(service: &Field<'_>) -> Placement {
         Some("386") => vec!["!=arm".to_owned(), "!=arm64".to_owned()],
         other => Vec::from_iter(other.map(|it| format!("=={it}"))),
     };
-    placement.constraints.extend(conditions.iter().map(|it| format!("node.platform.arch{it}")));
+    placement.constraints.extend(conditions.iter().map(|it| format!("{ARCHITECTURE_CONSTRAINT}{it}")));
     placement
 }

@@ -5,10 +5,12 @@ use super::{
     Scope, addresses, build, container, defaults, deploy, mounts, networks, payloads, sharing,
 };
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::compose::stack::{Condition, Defaults, Dependency, LABEL_IMAGE, ResolveImage, Service};
+use crate::compose::stack::{Condition, Defaults, Dependency, ResolveImage, Service};
 use crate::model::engine::Driver;
 use crate::model::engine::service::{EndpointSpec, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
+use crate::model::image::platform::Platform;
+use crate::model::local_data::LABEL_IMAGE;
 use crate::model::name::Name;
 
 const LOG_DRIVERS: [&str; 3] = ["json-file", "local", "none"];
@@ -110,13 +112,13 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         }),
         ..ServiceSpec::default()
     };
-    let resolve_image = field.get("pull_policy").and_then(|policy| resolve_image(&policy));
     let (origin, depends_on, build) = (field.origin(), Vec::new(), build::translate(scope, field));
     Service {
         origin,
         spec,
         depends_on,
-        resolve_image,
+        resolve_image: field.get("pull_policy").and_then(|policy| resolve_image(&policy)),
+        platform: field.text("platform").and_then(|text| Platform::parse(&text)),
         local_paths,
         standbys: standbys.requested,
         shared_binds,

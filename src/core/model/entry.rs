@@ -27,13 +27,15 @@ impl Entry {
     /// node removal may also include the write that revokes its certificate.
     #[must_use]
     pub(crate) fn frees_space(&self) -> bool {
-        let is_node_removal = |change: &Change| matches!(change, Change::Remove(ObjectId::Node(_)));
-        let removes_node = self.changes.iter().any(is_node_removal);
+        let is_recorded_removal = |change: &Change| {
+            matches!(change, Change::Remove(ObjectId::Node(_) | ObjectId::Service(_)))
+        };
+        let has_record = self.changes.iter().any(is_recorded_removal);
         let is_resource_write =
             |change: &Change| matches!(change, Change::Put(Object::Resource(_)));
         self.changes
             .iter()
-            .all(|change| change.frees_space() || removes_node && is_resource_write(change))
+            .all(|change| change.frees_space() || has_record && is_resource_write(change))
     }
 }
 

@@ -11,6 +11,9 @@ use super::task::Task;
 /// Docker's label for the stack that an object belongs to.
 pub const LABEL_NAMESPACE: &str = "com.docker.stack.namespace";
 
+/// Docker's label for a service's image as the file names it.
+pub const LABEL_IMAGE: &str = "com.docker.stack.image";
+
 /// The service label with the ID of the node to which a deploy pinned the service by a constraint.
 /// A deploy does that only below feature level 7.
 pub const LABEL_PINNED_NODE: &str = "skep.stack.node";

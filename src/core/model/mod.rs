@@ -33,6 +33,7 @@ pub mod node;
 pub mod object;
 pub mod payload;
 pub mod process;
+pub mod project_record;
 pub mod protocol;
 pub mod resource;
 pub mod restore;

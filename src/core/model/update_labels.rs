@@ -2,6 +2,8 @@
 //!
 //! A write that changes only these labels runs no job again, and keeps the rollback target.
 
+use super::image::digest::Digest;
+use crate::base::collections::BTreeSet;
 use super::engine::task::Platform;
 use super::service::Labels;
 
@@ -13,6 +15,12 @@ pub(crate) const PREFIX: &str = "skep.update.";
 const DISABLED: &str = "skep.update.disabled";
 const FAILED_IMAGE: &str = "skep.update.failed-image";
 pub(crate) const PREVIOUS_IMAGE: &str = "skep.update.previous-image";
+
+/// Digests, separated by commas.
+const FAILED_MANIFESTS: &str = "skep.update.failed-manifests";
+
+/// The most failed manifests that a service remembers. A further one replaces the oldest.
+const FAILED_MANIFESTS_MAX: usize = 16;
 
 /// A JSON list.
 const PREVIOUS_PLATFORMS: &str = "skep.update.previous-platforms";
@@ -31,6 +39,8 @@ pub struct UpdateLabels {
     pub is_disabled: bool,
     /// The last image with which the service has failed.
     pub failed_image: Option<String>,
+    /// The manifests that its nodes ran of that image and of earlier failed ones, oldest first.
+    pub failed_manifests: Vec<Digest>,
     /// Until an update is finished: the image from before it. Nodes keep that image.
     pub previous_image: Option<String>,
     pub previous_platforms: Vec<Platform>,
@@ -48,6 +58,7 @@ impl UpdateLabels {
         Self {
             is_disabled: labels.contains_key(DISABLED),
             failed_image: labels.get(FAILED_IMAGE).cloned(),
+            failed_manifests: text(FAILED_MANIFESTS).split(',').flat_map(str::parse).collect(),
             previous_image: labels.get(PREVIOUS_IMAGE).cloned(),
             previous_platforms: serde_json::from_str(text(PREVIOUS_PLATFORMS)).unwrap_or_default(),
             restore_points: points.map(|(id, time)| (id.to_owned(), time.to_owned())).collect(),
@@ -60,7 +71,11 @@ impl UpdateLabels {
         change(&mut state);
         let platforms = serde_json::to_string(&state.previous_platforms).ok();
         let points = state.restore_points.iter().map(|(id, time)| format!("{id}={time},"));
+        let surplus = state.failed_manifests.len().saturating_sub(FAILED_MANIFESTS_MAX);
+        let manifests = Vec::from_iter(state.failed_manifests[surplus..].iter().map(Digest::to_string));
+        let has_manifests = state.failed_image.is_some() && !manifests.is_empty();
         for (key, value) in [
+            (FAILED_MANIFESTS, has_manifests.then(|| manifests.join(","))),
             (DISABLED, state.is_disabled.then(|| "true".to_owned())),
             (FAILED_IMAGE, state.failed_image),
             (PREVIOUS_PLATFORMS, platforms.filter(|_| state.previous_image.is_some())),
@@ -77,6 +92,14 @@ impl UpdateLabels {
     #[must_use]
     pub const fn is_unfinished(&self) -> bool {
         self.previous_image.is_some()
+    }
+
+    /// Whether the service has failed with this image, or with one that has one of these manifests.
+    #[must_use]
+    pub fn has_failed_with(&self, image: &str, manifests: &BTreeSet<Digest>) -> bool {
+        self.failed_image.as_ref().is_some_and(|failed| {
+            failed == image || self.failed_manifests.iter().any(|it| manifests.contains(it))
+        })
     }
 
     pub fn finish(&mut self) {

@@ -2,25 +2,23 @@
 //! writes make room before and after.
 
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::image::collection::ImageNames;
-use std::io::{self, Read, Write};
-use std::sync::atomic::AtomicBool;
-
 use crate::base::error_chain;
 use crate::daemon::handle::Handle;
 use crate::daemon::storage::records;
-use crate::host::images::{Credentials, ImageError, ImageStore, InUse};
+use crate::host::images::{Credentials, ImageError, ImageStore, InUse, PullRequest};
 use crate::logic::image_gc::TaskUse;
 use crate::model::engine::system::{IndexConfig, RegistryConfig};
 use crate::model::engine::task::PullStatus;
 use crate::model::host_error::HostError;
+use crate::model::image::collection::ImageNames;
 use crate::model::image::digest::Digest;
 use crate::model::image::platform::Platform;
 use crate::model::image::record::ImageRecord;
 use crate::model::image::reference::Reference;
 use crate::model::image::report::{
-    BuildStep, Distribution, LoadedName, PruneReport, PullEvent, Removed,
+    BuildStep, Distribution, ImageVariant, LoadedName, PruneReport, PullEvent, Removed,
 };
+use std::io::{self, Read, Write};
 
 type Result<T> = std::result::Result<T, HostError>;
 type WriteArchive = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
@@ -82,6 +80,12 @@ impl<'a> Images<'a> {
         Ok(self.store.set_tag_time(reference, jiff::Timestamp::now().as_second())?)
     }
 
+    pub(crate) fn follow_pin(self, pinned: &Reference) -> Result<()> {
+        self.store.follow_pin(pinned)?;
+        self.store.collect_superseded();
+        Ok(())
+    }
+
     /// When the user has set the tag on this node, in Unix seconds.
     pub(crate) fn tag_time(self, tag: &Reference) -> Option<i64> {
         self.store.tag_time(tag)
@@ -107,15 +111,16 @@ impl<'a> Images<'a> {
 
     pub(crate) fn pull(
         self,
-        platform: Option<&Platform>,
-        reference: &Reference,
-        login: Option<&Credentials>,
-        cancelled: &AtomicBool,
+        request: &PullRequest<'_>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<()> {
         self.store.collect_if_needed();
-        self.store.pull_for(platform, reference, login, cancelled, progress)?;
+        self.store.pull_for_user(request, progress)?;
         self.store.collect_if_needed();
+        // A pull by digest precedes an update, which ends with `follow_pin`.
+        if request.reference.digest().is_none() {
+            self.store.collect_superseded();
+        }
         Ok(())
     }
 
@@ -161,6 +166,10 @@ impl<'a> Images<'a> {
 
     pub(crate) fn local_distribution(self, image: &Reference) -> Option<Distribution> {
         self.store.local_distribution(image)
+    }
+
+    pub(crate) fn stored_variants(self, root: Digest) -> Vec<ImageVariant> {
+        self.store.stored_variants(root)
     }
 
     pub(crate) fn declared_volumes(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::model::image::report::ImageVariant;
 use super::auth::Credentials;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
@@ -29,21 +30,23 @@ impl ImageStore {
         self.look_up(&reference, credentials, true, |session| {
             let fetched = session.manifest(&reference)?;
             let what = format!("manifest of {reference}");
-            let platforms =
-                match manifest::read_document(&fetched.bytes, &what, self.inner.limits())? {
-                    Document::Index(index) => {
-                        index.into_iter().filter_map(|d| d.platform).collect()
-                    }
-                    Document::Image(image) => {
-                        let bytes = session.document(&image.config)?;
-                        vec![manifest::read_configuration(&bytes, &what)?.platform]
-                    }
-                };
+            let variant = |platform, manifest| ImageVariant { platform, manifest };
+            let variants: Vec<_> = match manifest::read_document(&fetched.bytes, &what, self.inner.limits())? {
+                Document::Index(index) => {
+                    index.into_iter().filter_map(|it| Some(variant(it.platform?, it.digest))).collect()
+                }
+                Document::Image(image) => {
+                    let bytes = session.document(&image.config)?;
+                    let platform = manifest::read_configuration(&bytes, &what)?.platform;
+                    vec![variant(platform, fetched.digest)]
+                }
+            };
             Ok(Distribution {
                 media_type: fetched.media_type,
                 digest: fetched.digest,
                 size: fetched.bytes.len() as u64,
-                platforms,
+                platforms: variants.iter().map(|it| it.platform.clone()).collect(),
+                variants,
             })
         })
     }
@@ -129,7 +132,16 @@ impl ImageStore {
         let media_type = if is_index { manifest::INDEX_TYPE } else { manifest::MANIFEST_TYPE };
         // Only one of an index's platforms is known, so do not exclude the others.
         let platforms = if is_index { Vec::new() } else { vec![image.platform.clone()] };
-        Some(Distribution { media_type: media_type.to_owned(), digest, size, platforms })
+        let (media_type, variants) = (media_type.to_owned(), Vec::new());
+        Some(Distribution { media_type, digest, size, platforms, variants })
+    }
+
+    /// Empty if this node lacks the index or manifest `root`.
+    #[must_use]
+    pub(crate) fn stored_variants(&self, root: Digest) -> Vec<ImageVariant> {
+        let state = self.inner.state.lock();
+        let stored = state.roots.by_digest.get(&root).into_iter().flat_map(|it| it.variants.iter());
+        stored.map(|it| ImageVariant { platform: it.platform.clone(), manifest: it.manifest }).collect()
     }
 
     /// The daemon's registry settings.

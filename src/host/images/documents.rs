@@ -15,6 +15,9 @@ use crate::model::image::digest::Digest;
 use crate::model::image::platform::Platform;
 use crate::model::image::reference::Reference;
 
+/// The most indexes on the way to a manifest.
+const INDEX_DEPTH_MAX: usize = 2;
+
 /// Read buffer size for documents.
 const CHUNK_BYTES: usize = 8 * 1024;
 
@@ -126,27 +129,27 @@ impl Inner {
         is_loaded: bool,
         fetch: &dyn Fn(&Descriptor) -> Result<Vec<u8>>,
     ) -> Result<(Vec<u8>, Manifest)> {
-        let mut index = match manifest::read_document(root, what, self.limits())? {
-            Document::Image(manifest) => return Ok((root.to_vec(), manifest)),
-            Document::Index(index) => index,
-        };
-        let mut first_error = None;
-        let bytes = loop {
-            let chosen = match manifest::choose(&index, platform.unwrap_or(&self.platform)) {
-                Ok(chosen) => chosen.clone(),
-                Err(e) => return Err(first_error.unwrap_or(e)),
+        let mut bytes = root.to_vec();
+        for _ in 0..=INDEX_DEPTH_MAX {
+            let mut index = match manifest::read_document(&bytes, what, self.limits())? {
+                Document::Image(manifest) => return Ok((bytes, manifest)),
+                Document::Index(index) => index,
             };
-            match fetch(&chosen) {
-                Err(e @ ImageError::NoSource { is_not_found: true, .. }) if is_loaded => {
-                    first_error = first_error.or(Some(e));
+            let mut first_error = None;
+            bytes = loop {
+                let chosen = match manifest::choose(&index, platform.unwrap_or(&self.platform)) {
+                    Ok(chosen) => chosen.clone(),
+                    Err(e) => return Err(first_error.unwrap_or(e)),
+                };
+                match fetch(&chosen) {
+                    Err(e @ ImageError::NoSource { is_not_found: true, .. }) if is_loaded => {
+                        first_error = first_error.or(Some(e));
+                    }
+                    result => break result?,
                 }
-                result => break result?,
-            }
-            index.retain(|other| other.platform.is_some() && other.platform != chosen.platform);
-        };
-        match manifest::read_document(&bytes, what, self.limits())? {
-            Document::Image(manifest) => Ok((bytes, manifest)),
-            Document::Index(_) => Err(ImageError::manifest(what, "an index inside an index")),
+                index.retain(|other| other.platform.is_some() && other.platform != chosen.platform);
+            };
         }
+        Err(ImageError::manifest(what, "its indexes are nested more than two deep"))
     }
 }

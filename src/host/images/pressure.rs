@@ -23,9 +23,16 @@ use crate::model::image::reference::Reference;
 /// so the free space does not show that.
 const REFUSAL_EXPIRY: Duration = Duration::from_secs(300);
 
-/// Removes images if the disk is under pressure. The argument is the size of a write that would use
-/// the reserve, if one waits.
-type Collect = Box<dyn Fn(Option<u64>) + Send + Sync>;
+/// Why the store asks for a collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trigger {
+    /// The disk may be under pressure. Has the size of a write that would use the reserve, if one waits.
+    Space(Option<u64>),
+    /// An image may have replaced another.
+    NewImage,
+}
+
+type Collect = Box<dyn Fn(Trigger) + Send + Sync>;
 
 /// The callback that frees disk space. Clones share it. Never call it under the store's lock.
 #[derive(Clone, Default)]
@@ -40,7 +47,7 @@ impl_debug!(Collector { .. });
 impl Collector {
     pub(super) fn run(&self, blocked_write: Option<u64>) {
         if let Some(collect) = self.collect.get() {
-            collect(blocked_write);
+            collect(Trigger::Space(blocked_write));
         }
     }
 
@@ -59,6 +66,12 @@ impl ImageStore {
     /// before and after a pull or load.
     pub(crate) fn collect_if_needed(&self) {
         self.inner.limits().collector.run(None);
+    }
+
+    /// Removes superseded images in the background.
+    pub(crate) fn collect_superseded(&self) {
+        let collect = Arc::clone(&self.inner.limits().collector.collect);
+        smol::unblock(move || collect.get().into_iter().for_each(|it| it(Trigger::NewImage))).detach();
     }
 
     pub(crate) fn disk_space(&self) -> Result<DiskSpace> {
@@ -89,15 +102,23 @@ impl ImageStore {
             let is_pinned = state.leases.contains_key(id)
                 || state.pins.contains_key(id)
                 || references.iter().any(Reference::is_hello);
-            (names, Arc::clone(image), is_pinned)
+            let local = LocalImage {
+                names,
+                repositories: references.iter().map(Reference::name).collect(),
+                layers: Vec::new(),
+                idle: Duration::ZERO,
+                is_pinned,
+                is_requested: state.requested.contains(id),
+            };
+            (local, Arc::clone(image))
         });
         let images: Vec<_> = images.collect();
         drop(state);
-        let images = images.into_iter().map(|(names, image, is_pinned)| {
+        let images = images.into_iter().map(|(local, image)| {
             let layers = image.layers.iter().map(|it| (it.diff_id, self.inner.layer_space(it)));
-            let used = self.inner.record_path(&names.id).metadata().and_then(|it| it.modified());
+            let used = self.inner.record_path(&local.names.id).metadata().and_then(|it| it.modified());
             let idle = used.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
-            LocalImage { names, layers: layers.collect(), idle, is_pinned }
+            LocalImage { layers: layers.collect(), idle, ..local }
         });
         images.collect()
     }

@@ -24,20 +24,23 @@ use crate::model::image::reference::Reference;
 use crate::model::image::report::PullEvent;
 
 /// What to pull, and from where.
-struct Request<'a> {
-    reference: &'a Reference,
-    platform: Option<&'a Platform>,
-    copies: Option<&'a PeerCopies<'a>>,
-    /// Verify and repair the blobs and layers that are already stored. Tasks skip this, so that
-    /// they start sooner.
-    verify_stored: bool,
-    credentials: Option<&'a Credentials>,
-    cancelled: &'a AtomicBool,
+pub struct PullRequest<'a> {
+    pub reference: &'a Reference,
+    /// `None` means this node's.
+    pub platform: Option<&'a Platform>,
+    pub copies: Option<&'a PeerCopies<'a>>,
+    /// Verify and repair the blobs and layers that are already stored, which reads all of them.
+    pub verify_stored: bool,
+    pub credentials: Option<&'a Credentials>,
+    /// The pull ends soon after this is set.
+    pub cancelled: &'a AtomicBool,
 }
 
-impl<'a> Request<'a> {
+impl_debug!(PullRequest<'_> { reference, .. });
+
+impl<'a> PullRequest<'a> {
     /// A request for this node's platform from the registry, without credentials.
-    fn new(reference: &'a Reference, cancelled: &'a AtomicBool) -> Self {
+    pub fn new(reference: &'a Reference, cancelled: &'a AtomicBool) -> Self {
         let (platform, copies, credentials) = (None, None, None);
         Self { reference, platform, copies, verify_stored: false, credentials, cancelled }
     }
@@ -63,29 +66,27 @@ impl ImageStore {
         credentials: Option<&Credentials>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
-        self.pull_for(None, reference, credentials, &AtomicBool::new(false), progress)
+        let cancelled = AtomicBool::new(false);
+        let request = PullRequest::new(reference, &cancelled);
+        self.pull_for_user(&PullRequest { credentials, verify_stored: true, ..request }, progress)
     }
 
-    /// Pulls for a specific platform, like `pull --platform`. Aborts soon after `cancelled` is set.
+    /// Pulls for a client of the API.
     ///
     /// # Errors
-    /// As for [`pull`](Self::pull), or the image does not exist for that platform.
-    pub fn pull_for(
+    /// As for [`pull`](Self::pull), or the image does not exist for the requested platform.
+    pub fn pull_for_user(
         &self,
-        platform: Option<&Platform>,
-        reference: &Reference,
-        credentials: Option<&Credentials>,
-        cancelled: &AtomicBool,
+        request: &PullRequest<'_>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
-        let request = Request {
-            platform,
-            credentials,
-            verify_stored: true,
-            ..Request::new(reference, cancelled)
-        };
-        let image = self.run_pull(&request, progress)?;
-        self.inner.unresponsive.forget(reference.domain());
+        let image = self.run_pull(request, progress)?;
+        self.inner.unresponsive.forget(request.reference.domain());
+        if request.reference.digest().is_some() {
+            let state = &mut *self.inner.state.lock();
+            state.requested.retain(|id| state.images.contains_key(id));
+            state.requested.insert(image.id);
+        }
         Ok(image)
     }
 
@@ -96,7 +97,7 @@ impl ImageStore {
     /// they fail to deliver.
     ///
     /// # Errors
-    /// As [`pull_for`](Self::pull_for). If a peer fails, the error lists each source.
+    /// As [`pull`](Self::pull). If a peer fails, the error lists each source.
     pub fn pull_for_task(
         &self,
         reference: &Reference,
@@ -110,13 +111,13 @@ impl ImageStore {
             cache.get(&reference.name()).cloned()
         });
         let credentials = credentials.as_ref();
-        let request = Request { copies, credentials, ..Request::new(reference, cancelled) };
+        let request = PullRequest { copies, credentials, ..PullRequest::new(reference, cancelled) };
         self.run_pull(&request, progress)
     }
 
     fn run_pull(
         &self,
-        request: &Request<'_>,
+        request: &PullRequest<'_>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
         let reference = &request.reference.clone().with_default_tag();
@@ -134,7 +135,7 @@ impl ImageStore {
             Some(copies) => Root::Digest(reference.digest().unwrap_or(copies.digest)),
             None => Root::Document(registry.manifest(reference)?.bytes),
         };
-        let request = Request { reference, ..*request };
+        let request = PullRequest { reference, ..*request };
         let sources =
             Sources::new(&self.inner.registry, request.copies, registry, request.cancelled);
         let result = self.inner.pull(&request, root, &sources, progress);
@@ -165,12 +166,12 @@ impl ImageStore {
 impl Inner {
     fn pull<'s>(
         self: &'s Arc<Self>,
-        request: &Request<'_>,
+        request: &PullRequest<'_>,
         root: Root,
         sources: &Sources<'s>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
-        let Request { reference, platform, copies, .. } = *request;
+        let PullRequest { reference, platform, copies, .. } = *request;
         let documents = Documents { inner: self, sources };
         let root_bytes = match root {
             Root::Digest(digest) => documents.root(reference, digest)?,

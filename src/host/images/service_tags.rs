@@ -1,7 +1,7 @@
 //! Tags the images that a node pulls for services, which are pinned as `NAME:TAG@DIGEST`.
 
 use super::error::Result;
-use super::store::{ImageStore, State};
+use super::store::{ImageStore, Inner, State};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 
@@ -21,11 +21,40 @@ impl ImageStore {
         if !state.is_from_registry(id) || !state.names.get(&tag).is_none_or(is_replaceable) {
             return Ok(());
         }
+        self.inner.set_pulled_tag(&mut state, tag, Some((root, id)))
+    }
+
+    /// Moves the tag of the pinned `reference` to its image, also backwards. A node that lacks the
+    /// image drops the tag. The tag of a loaded image stays.
+    pub(crate) fn follow_pin(&self, reference: &Reference) -> Result<()> {
+        let (Some(_), Some(root)) = (reference.tag(), reference.digest()) else { return Ok(()) };
+        let tag = reference.clone().without_digest().canonical();
+        let mut state = self.inner.state.lock();
+        if state.names.get(&tag).is_some_and(|old| !state.is_from_registry(*old)) {
+            return Ok(());
+        }
+        let id = state.find_root(&root, &self.inner.platform).filter(|it| state.is_from_registry(*it));
+        self.inner.set_pulled_tag(&mut state, tag, id.map(|id| (root, id)))
+    }
+}
+
+impl Inner {
+    /// `target` is the root and the ID of the image.
+    fn set_pulled_tag(
+        &self,
+        state: &mut State,
+        tag: String,
+        target: Option<(Digest, Digest)>,
+    ) -> Result<()> {
         let (mut roots, mut names) = (state.roots.clone(), state.names.clone());
-        roots.by_tag.insert(tag.clone(), root);
-        names.insert(tag, id);
-        self.inner.save_roots(&mut state, roots)?;
-        self.inner.save_names(&mut state, names)
+        names.remove(&tag);
+        if let Some((root, id)) = target {
+            state.requested.remove(&id);
+            roots.by_tag.insert(tag.clone(), root);
+            names.insert(tag, id);
+        }
+        self.save_roots(state, roots)?;
+        self.save_names(state, names)
     }
 }
 

@@ -66,6 +66,8 @@ pub(super) struct State {
     pub(super) images: BTreeMap<Digest, Arc<StoredImage>>,
     pub(super) roots: Roots,
     pub(super) leases: BTreeMap<Digest, u32>,
+    /// The images that a client has pulled by digest, and that have not been used since. Not persisted.
+    pub(super) requested: BTreeSet<Digest>,
     /// Blobs and layers that a running pull or load depends on.
     pub(super) pins: BTreeMap<Digest, u32>,
     /// Blobs and layers of interrupted pulls, with the time of the failure. Not persisted.
@@ -194,6 +196,7 @@ impl ImageStore {
             return Err(not_found(&id.to_string()));
         }
         *state.leases.entry(id).or_default() += 1;
+        state.requested.remove(&id);
         drop(state);
         self.inner.mark_used(&id);
         Ok(Lease { inner: self.inner.clone(), id })

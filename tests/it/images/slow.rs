@@ -1,5 +1,6 @@
 //! Registries that send bytes slowly.
 
+use skep::host::images::PullRequest;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -159,7 +160,7 @@ fn cancelled_pull_stops() {
     let cancelled = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let pulling =
-            scope.spawn(|| store.pull_for(None, &reference, None, &cancelled, &mut |_| {}));
+            scope.spawn(|| store.pull_for_user(&PullRequest::new(&reference, &cancelled), &mut |_| {}));
         let started = wait_until(|| slow.requests().iter().any(|request| request.path == blob));
         cancelled.store(true, Ordering::SeqCst);
         let result = pulling.join().unwrap();

@@ -4,24 +4,26 @@ use std::time::{Duration, Instant};
 
 use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Down;
-use crate::cli::client::encode;
+use crate::cli::client::{Client, encode, nodes};
 use crate::cli::context::Context;
 use crate::cli::deploy::apply::{project_files, stop, volumes};
+use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::removal::list_removals;
-use crate::cli::deploy::spec::key_of;
+use crate::cli::deploy::spec::{image_of, key_of};
 use crate::cli::deploy::wait::wait_until_stopped;
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::{CliError, ignore_not_found, plain};
 use crate::compose::project::is_enabled;
-use crate::compose::stack::LABEL_IMAGE;
 use crate::compose::translate::default_image;
+use crate::model::image::reference::Reference;
+use crate::model::local_data::LABEL_IMAGE;
 
 /// How long the node may take to delete the removed containers of an image.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
-    let images = images(project, args.rmi.as_deref())?;
+    let images = images(&ctx.client, project, args.rmi.as_deref())?;
     let remove_orphans = args.remove_orphans
         || project.file.iter().any(|it| is_enabled(&it.environment, "COMPOSE_REMOVE_ORPHANS"));
     let mut removed = Vec::new();
@@ -52,12 +54,17 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
     }
     if args.volumes && removed.len() == project.services.len() {
         project_files::store(&project.name, &<_>::default(), ctx)?;
+        ignore_not_found(ctx.client.delete(&cluster::record_path(&project.name)))?;
     }
-    images.iter().try_for_each(|name| remove_image(ctx, name))
+    remove_images(ctx, &images)
 }
 
-/// The images that `--rmi` selects.
-fn images(project: &Deployed, kind: Option<&str>) -> Result<BTreeSet<String>, CliError> {
+/// The images that `--rmi` selects, and the digests that the services had under their tags.
+fn images(
+    client: &Client,
+    project: &Deployed,
+    kind: Option<&str>,
+) -> Result<BTreeSet<String>, CliError> {
     let is_all = match kind {
         None => return Ok(BTreeSet::new()),
         Some(kind @ ("all" | "local")) => kind == "all",
@@ -73,23 +80,55 @@ fn images(project: &Deployed, kind: Option<&str>) -> Result<BTreeSet<String>, Cl
         let built = default_image(&project.name, key);
         Some(image.unwrap_or(&built).to_owned()).filter(|it| is_all || *it == built)
     };
-    Ok(in_file.chain(deployed).filter_map(select).collect())
+    let mut names: BTreeSet<_> = in_file.chain(deployed).filter_map(select).collect();
+    let removed = cluster::removed_services(client, &project.name)?;
+    for spec in project.selected().into_iter().map(|it| &it.spec).chain(&removed) {
+        if is_all && spec.labels.get(LABEL_IMAGE).is_some_and(|it| names.contains(it)) {
+            names.insert(image_of(spec).to_owned());
+        }
+    }
+    Ok(names)
 }
 
-/// As in Compose, an image that is still in use is no error.
-fn remove_image(ctx: &mut Context, name: &str) -> Result<(), CliError> {
+/// Acts on all nodes, because the next `up` would use any copy that remains.
+fn remove_images(ctx: &mut Context, names: &BTreeSet<String>) -> Result<(), CliError> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    let own = ctx.client.brief_info()?.swarm.node_id;
+    for node in nodes::reachable(&ctx.client)? {
+        let place = if node.id == own { String::new() } else { format!(" on {}", node.hostname) };
+        let mut reported = BTreeSet::new();
+        for name in names {
+            let (verb, reason) = match remove_image(&node.client, name) {
+                Ok(()) => ("Removing", String::new()),
+                Err(CliError::Daemon { status: 403 | 409, message, .. }) => {
+                    ("Keeping", format!(": {message}"))
+                }
+                Err(error) if error.is_not_found() => continue,
+                Err(error) => return Err(error),
+            };
+            if reported.insert(
+                Reference::parse(name)
+                    .ok()
+                    .map(|it| it.without_digest().with_default_tag().canonical()),
+            ) {
+                ctx.print_line(&format!("{verb} image {name}{place}{reason}"))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// As in Compose, an image that is still in use is no error for the command.
+fn remove_image(node: &Client, name: &str) -> Result<(), CliError> {
     let start = Instant::now();
     loop {
-        match ctx.client.delete(&format!("/images/{}", encode(name))) {
-            Ok(_) => return ctx.print_line(&format!("Removing image {name}")),
-            Err(CliError::Daemon { status: 409, message, .. })
-                if start.elapsed() > CLEANUP_TIMEOUT =>
-            {
-                return ctx.print_line(&format!("Keeping image {name}: {message}"));
+        match node.delete(&format!("/images/{}", encode(name))) {
+            Err(CliError::Daemon { status: 409, .. }) if start.elapsed() < CLEANUP_TIMEOUT => {
+                std::thread::sleep(POLL_INTERVAL)
             }
-            Err(CliError::Daemon { status: 409, .. }) => std::thread::sleep(POLL_INTERVAL),
-            Err(error) if error.is_not_found() => return Ok(()),
-            Err(error) => return Err(error),
+            result => return result.map(drop),
         }
     }
 }

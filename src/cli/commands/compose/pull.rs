@@ -9,7 +9,7 @@ use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::options::parse_pull_policy;
 use crate::cli::deploy::select::load_project;
 use crate::cli::error::CliError;
-use crate::cli::images;
+use crate::cli::images::{self, Stored};
 use crate::compose::load::Need;
 use crate::compose::node::Node;
 use crate::compose::stack::ResolveImage;
@@ -37,7 +37,7 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
     for name in BTreeSet::from_iter(names) {
         let request = ImagePull { quiet: args.quiet, image: name.to_owned(), ..<_>::default() };
         let destination = if args.quiet { Destination::Nowhere } else { ctx.progress };
-        if let Err(error) = images::pull(&request, &mut ctx.redirected(destination)) {
+        if let Err(error) = images::pull(&request, Stored::Trust, &mut ctx.redirected(destination)) {
             ctx.print_error(&format!("{name}: {error}"))?;
             has_failed |= !services()
                 .any(|(_, it)| it.get("build").is_some() && it.str_at("image") == Some(name));

@@ -1,5 +1,6 @@
 //! The health of a service, from its status and the history of its slots.
 
+use crate::cli::update_lock;
 use super::task::RatedTask;
 use super::{Health, Level, MINUTE, crash_loop, is_within, sentences, time_until};
 use crate::cli::deploy::wait::snapshot::is_periodic;
@@ -17,8 +18,6 @@ const RECENT_FAILURE: i64 = MINUTE;
 /// How long a failed update marks its service. It outlasts the interval of a periodic check.
 const RECENT_ROLLBACK: i64 = 15 * MINUTE;
 
-/// How long `compose update` is assumed to run after it has written a service.
-const UPDATE_DURATION: i64 = 15 * MINUTE;
 
 /// How long a task may wait for the ports or volumes of its predecessor during an update, and how
 /// long a stopped task may lack a successor.
@@ -44,15 +43,12 @@ pub(crate) fn rate(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Heal
     }
 }
 
-/// Rates a service that `compose update` has left stopped, or just rolled back.
+/// Rates a service that `compose update` has left unfinished, or just rolled back.
 fn rate_compose_update(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Option<Health> {
     let (labels, update) = (&service.spec.labels, service.spec.update_labels());
-    if service.spec.stopped
-        && update.is_unfinished()
-        && !is_within(UPDATE_DURATION, &service.updated_at, now)
-    {
-        let reason =
-            format!("'skep compose -p {} update' lists the choices", labels.get(LABEL_NAMESPACE)?);
+    let project = labels.get(LABEL_NAMESPACE)?;
+    if update.is_unfinished() && !update_lock::is_held(project) {
+        let reason = format!("'skep compose -p {project} update' repairs it or lists the choices");
         return Some(Health::new(Level::Warn, "Update unfinished", &reason));
     }
     let image = update.failed_image?;

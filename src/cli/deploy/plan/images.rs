@@ -7,17 +7,16 @@
 //! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
 
 use crate::base::collections::BTreeMap;
-use crate::cli::args::image::Pull;
-use crate::cli::client::{Client, encode};
+use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::deploy::options::DeployOptions;
 use crate::cli::deploy::spec::{container, image_of};
-use crate::cli::error::{CliError, plain, report};
-use crate::cli::images::{self, Lookup, pull};
+use crate::cli::error::{CliError, plain};
+use crate::cli::images::{self, Lookup};
 use crate::cli::output::age::now_micros;
 use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
 use crate::model::engine::image::ImageInspect;
-use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
 use crate::model::image::reference::strip_digest;
 
@@ -40,12 +39,13 @@ impl<'a> Images<'a> {
         Self { defaults, options, id, lookups: BTreeMap::new() }
     }
 
-    /// Returns the result of `check` for the service with its chosen image.
+    /// Returns the result of `check` for the service with its chosen image. `previous` is the spec
+    /// whose digest it gets by default if it is not deployed.
     pub(crate) fn pin(
         &mut self,
         ctx: &mut Context,
         desired: &mut Wanted,
-        current: Option<&Service>,
+        (current, previous): (Option<&ServiceSpec>, Option<&ServiceSpec>),
         auth: Option<&str>,
         check: Check<'_>,
     ) -> Result<ServiceCheck, CliError> {
@@ -60,13 +60,14 @@ impl<'a> Images<'a> {
         }
         let skipped = images::pin(ctx, &mut spec.task_template, false, auth)?;
         let name = image_of(spec).to_owned();
-        let current = current
-            .filter(|it| [image_of(&it.spec), strip_digest(image_of(&it.spec))].contains(&&*name));
+        let previous = previous.filter(|it| !desired.is_built && image_of(it).contains('@'));
+        let (is_deployed, current) = (current.is_some(), current.or(previous));
+        let current = current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
         let is_required = is_compose && !desired.is_built && !desired.is_skipped;
         let required = if is_required { "&requireImage=1" } else { "" };
         if policy != ResolveImage::Always {
             if let Some(current) = current.filter(|_| !desired.is_rebuilt) {
-                images::copy_pin(&mut spec.task_template, &current.spec.task_template);
+                images::copy_pin(&mut spec.task_template, &current.task_template);
             }
             let is_never = policy == ResolveImage::Never;
             // `--resolve-image never` leaves a new service without a digest.
@@ -93,12 +94,20 @@ impl<'a> Images<'a> {
             }
         }
         let lookup = self.look_up(ctx, &mut spec.task_template, name.clone(), auth)?;
-        if lookup == Lookup::Done && !name.contains('@') && is_required && !self.options.dry_run {
-            update_own_tag(ctx, image_of(spec));
+        // This node's copy of the tag may be older than the image of a removed service.
+        if let Some(current) = current.filter(|_| lookup != Lookup::Done && !is_deployed) {
+            images::copy_pin(&mut spec.task_template, &current.task_template);
+            return check(spec, "");
         }
         let required = if lookup == Lookup::Done { "" } else { required };
         let cause = if is_required && lookup == Lookup::Failed { "&registryFailed=1" } else { "" };
         check(spec, &(lookup.parameter('?') + required + cause))
+    }
+
+    /// Whether the registry has resolved the tag of this image for a deploy that is no dry run.
+    pub(crate) fn has_looked_up(&self, image: &str) -> bool {
+        let lookup = self.lookups.get(strip_digest(image));
+        !self.options.dry_run && lookup.is_some_and(|it| it.1 == Lookup::Done)
     }
 
     fn look_up(
@@ -118,17 +127,7 @@ impl<'a> Images<'a> {
     }
 }
 
-/// Pulls the tag of `pinned` if this node has pulled another image under it. Creation times need
-/// not order the two, so a later `up` could go back to the old one.
-pub(crate) fn update_own_tag(ctx: &Context, pinned: &str) {
-    let Some((tag, digest)) = pinned.split_once('@') else { return };
-    let own: ImageInspect =
-        ctx.client.get(&format!("/images/{}/json", encode(tag))).unwrap_or_default();
-    if !own.repo_digests.is_empty() && own.repo_digests.iter().all(|it| !it.ends_with(digest)) {
-        let request = Pull { image: tag.to_owned(), ..Pull::default() };
-        report(pull(&request, &mut ctx.for_progress()));
-    }
-}
+
 
 /// Replaces the ID of one of this node's images by a name, which other nodes need to fetch it.
 fn resolve_id(client: &Client, image: &mut String) -> Result<(), CliError> {

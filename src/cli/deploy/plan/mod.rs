@@ -12,6 +12,7 @@ pub(crate) mod restarts;
 pub(crate) mod services;
 mod socket;
 pub(crate) mod update_state;
+pub(crate) mod variants;
 
 use self::addresses::{AddressPlan, AddressPlanner};
 use self::images::Images;
@@ -67,7 +68,9 @@ impl Plan {
         stack: &mut Stack,
         options: &DeployOptions,
     ) -> Result<Self, CliError> {
-        let cluster = Cluster::fetch(&ctx.client, &stack.name)?;
+        let is_compose = stack.defaults == Defaults::Compose;
+        let fetch = if is_compose { Cluster::fetch_with_record } else { Cluster::fetch };
+        let cluster = fetch(&ctx.client, &stack.name)?;
         let mut diagnostics = Diagnostics::default();
         let owners = owners::resolve(&ctx.client, stack, &cluster, options, &mut diagnostics);
         let networks = networks::plan(&ctx.client, stack, &cluster, options, &mut diagnostics)?;
@@ -86,7 +89,6 @@ impl Plan {
         };
         let mut services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
         services.iter_mut().for_each(keep_job_unnamed);
-        let is_compose = stack.defaults == Defaults::Compose;
         let fetch = if is_compose { Snapshot::fetch_confirmed } else { Snapshot::fetch };
         let snapshot = fetch(&ctx.client, &stack.name)?;
         let (data, mut notes) = place(

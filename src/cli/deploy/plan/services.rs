@@ -16,7 +16,8 @@ use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::spec::{container, image_of, stack_of};
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, report};
+use crate::cli::images::move_own_tag;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Dependency, Service as Wanted};
 use crate::model::compose_labels::RECREATED;
@@ -163,16 +164,7 @@ impl Planner<'_> {
                 desired.origin.error(diagnostics, message);
                 return Ok(None);
             }
-            desired.spec.task_template.force_update = current.spec.task_template.force_update;
-            let count = current
-                .spec
-                .task_template
-                .container_spec
-                .iter()
-                .find_map(|it| it.labels.get(RECREATED));
-            container(&mut desired.spec)
-                .labels
-                .extend(count.map(|it| (RECREATED.to_owned(), it.clone())));
+            keep_counters(&mut desired.spec, &current.spec);
         }
         let registry_auth = match self.with_registry_auth && !desired.is_skipped {
             true => registry_auth::header(image_of(&desired.spec))?,
@@ -190,9 +182,11 @@ impl Planner<'_> {
         let check = |spec: &ServiceSpec, query: &str| {
             check(&client, self.cluster, spec, query, &self.releasing, self.outdated_networks)
         };
-        let pinned = self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check);
-        let keep_state = |pinned| update_state::keep(pinned, &desired, self.cluster, &check);
-        let check = match pinned.and_then(keep_state) {
+        let previous = update_state::previous(&desired, self.cluster);
+        let specs = (current.as_ref().map(|it| &it.spec), previous);
+        let pinned = self.images.pin(ctx, &mut desired, specs, auth, &check);
+        let keep = |pinned| update_state::keep(pinned, &desired, self.cluster, (&client, &check));
+        let check = match pinned.and_then(keep) {
             Ok(check) => check,
             Err(CliError::Daemon { message, .. }) => {
                 let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
@@ -201,6 +195,9 @@ impl Planner<'_> {
             }
             Err(error) => return Err(error),
         };
+        if desired.spec.kind().is_compose() && self.images.has_looked_up(image_of(&check.spec)) {
+            report(move_own_tag(ctx, image_of(&check.spec)));
+        }
         // Services with the same image get the same warning.
         for warning in check.warnings {
             if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
@@ -222,6 +219,13 @@ impl Planner<'_> {
             ..<_>::default()
         }))
     }
+}
+
+/// Keeps the counts of forced restarts and of new containers, which no file has.
+fn keep_counters(spec: &mut ServiceSpec, current: &ServiceSpec) {
+    spec.task_template.force_update = current.task_template.force_update;
+    let count = current.task_template.container_spec.iter().find_map(|it| it.labels.get(RECREATED));
+    container(spec).labels.extend(count.map(|it| (RECREATED.to_owned(), it.clone())));
 }
 
 /// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.

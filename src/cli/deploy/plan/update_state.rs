@@ -1,61 +1,91 @@
-//! Carries the state of `compose update` through a `compose up`.
+//! Carries a service's image and the state of `compose update` through `compose up`, also after `down`.
 
 use super::images::Check;
+use super::variants::{self, Manifests};
+use crate::cli::client::Client;
 use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::{image_of, stack_of};
+use crate::cli::deploy::spec::{image_of, key_of, stack_of};
 use crate::cli::error::CliError;
 use crate::cli::images::copy_pin;
-use crate::compose::stack::{LABEL_IMAGE, ResolveImage, Service as Wanted};
-use crate::model::compose_labels::SERVICE;
-use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::compose::stack::{ResolveImage, Service as Wanted};
+use crate::model::engine::service::{ServiceCheck, ServiceSpec};
+use crate::model::image::reference::Reference;
+use crate::model::local_data::LABEL_IMAGE;
 use crate::model::update_labels::UpdateLabels;
 
-/// Whether a service of the same project has failed with the image of `spec`.
-pub(crate) fn has_failed_image(spec: &ServiceSpec, services: &[Service]) -> bool {
-    services.iter().map(|service| &service.spec).any(|other| {
-        stack_of(&other.labels) == stack_of(&spec.labels)
-            && other.update_labels().failed_image.as_deref() == Some(image_of(spec))
-    })
+/// The deployed and the removed services of the project of `spec`, without one-off tasks.
+fn project<'a>(spec: &ServiceSpec, cluster: &'a Cluster) -> Vec<&'a ServiceSpec> {
+    let all = cluster.services.iter().map(|it| &it.spec).chain(cluster.removed.iter().rev());
+    all.filter(|it| !it.kind().is_one_off() && stack_of(&it.labels) == stack_of(&spec.labels)).collect()
 }
 
-/// While the file names the same image, a service does not move to a failed digest, and keeps its
-/// labels with its digest. `pinned` has the image that the deploy would otherwise use.
+/// The last spec of a Compose service with an image of the same repository. The job of `compose run`
+/// follows the service from which it is derived, and a new service one with the same image.
+pub(crate) fn previous<'a>(desired: &Wanted, cluster: &'a Cluster) -> Option<&'a ServiceSpec> {
+    let (spec, mut project) = (&desired.spec, project(&desired.spec, cluster));
+    let repository = |spec| Reference::parse(image_of(spec)).ok().map(|it| it.name());
+    project.retain(|it| {
+        spec.kind().is_compose()
+            && repository(it) == repository(spec)
+            && (it.name == spec.name || image_of(it).contains('@'))
+    });
+    let own = project.iter().find(|it| key_of(it) == key_of(spec));
+    own.or_else(|| project.iter().find(|it| has_same_name(it, spec))).copied()
+}
+
+/// Whether the files of both specs name the same image.
+fn has_same_name(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    one.labels.get(LABEL_IMAGE) == other.labels.get(LABEL_IMAGE)
+}
+
+/// Whether one of the services has failed with this image.
+pub(crate) fn has_failed<'a>(
+    services: impl IntoIterator<Item = &'a ServiceSpec>,
+    image: &str,
+    manifests: &Manifests,
+) -> bool {
+    services.into_iter().any(|it| it.update_labels().has_failed_with(image, manifests))
+}
+
+/// Selects the service's platform. While the file names the same image, the service does not move to a
+/// failed one, and keeps its labels with its digest. `pinned` has the image that it would otherwise get.
 pub(crate) fn keep(
     mut pinned: ServiceCheck,
     desired: &Wanted,
     cluster: &Cluster,
-    check: Check<'_>,
+    (client, check): (&Client, Check<'_>),
 ) -> Result<ServiceCheck, CliError> {
     if !desired.spec.kind().is_compose() {
         return Ok(pinned);
     }
-    let mut state = UpdateLabels::default();
-    // The job of `compose run` follows the service from which it is derived.
-    let is_origin = |Service { spec, .. }: &&Service| {
-        !spec.kind().is_one_off()
-            && stack_of(&spec.labels) == stack_of(&desired.spec.labels)
-            && spec.labels.get(SERVICE) == desired.spec.labels.get(SERVICE)
-    };
-    if let Some(Service { spec: current, .. }) = cluster.services.iter().find(is_origin)
-        && current.labels.get(LABEL_IMAGE) == desired.spec.labels.get(LABEL_IMAGE)
-    {
-        if image_of(current) != image_of(&pinned.spec)
-            && has_failed_image(&pinned.spec, &cluster.services)
+    let (previous, mut spec) = (previous(desired, cluster), desired.spec.clone());
+    let (mut warnings, mut state) = (std::mem::take(&mut pinned.warnings), UpdateLabels::default());
+    copy_pin(&mut spec.task_template, &pinned.spec.task_template);
+    let mut manifests = Manifests::new();
+    if !desired.is_built && !desired.is_skipped {
+        let nodes = (cluster, &pinned.nodes[..]);
+        manifests = variants::choose_for_deploy(client, &mut spec, desired, previous, nodes, &mut warnings)?;
+    }
+    if let Some(previous) = previous.filter(|it| has_same_name(it, &spec)) {
+        if image_of(previous) != image_of(&spec)
+            && has_failed(project(&spec, cluster), image_of(&spec), &manifests)
         {
-            let mut spec = desired.spec.clone();
-            copy_pin(&mut spec.task_template, &current.task_template);
-            pinned = check(&spec, "")?;
-            pinned.warnings.push(format!(
+            copy_pin(&mut spec.task_template, &previous.task_template);
+            warnings.push(format!(
                 "service {} keeps its image, because the newer one has failed: 'skep compose -p {} \
                  update --retry' tries it again",
                 spec.name,
                 stack_of(&spec.labels).unwrap_or_default()
             ));
         }
-        if current.name == desired.spec.name && image_of(current) == image_of(&pinned.spec) {
-            state = current.update_labels();
+        if previous.name == spec.name && image_of(previous) == image_of(&spec) {
+            state = previous.update_labels();
         }
     }
+    if image_of(&spec) != image_of(&pinned.spec) {
+        pinned = check(&spec, "")?;
+    }
+    pinned.warnings.extend(warnings);
     state.is_disabled = desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built;
     UpdateLabels::edit(&mut pinned.spec.labels, |it| *it = state);
     Ok(pinned)

@@ -1,4 +1,4 @@
-//! Decides which images a node removes under disk pressure.
+//! Decides which images a node removes: superseded ones always, and others under disk pressure.
 //!
 //! **Invariant:** a plan never contains an image that a task of the node needs, that the current
 //! or previous spec of a service is known to refer to, or that was loaded and may be the last copy.
@@ -28,6 +28,9 @@ const HEADROOM_BYTES_MAX: u64 = 2 << 30;
 
 /// An image that arrived within this time is probably about to be deployed.
 const GRACE: Duration = Duration::from_secs(600);
+
+/// How long an update may take to start the images that it has pulled.
+const REQUEST_GRACE: Duration = Duration::from_secs(24 * 3600);
 
 /// How a node's tasks use an image. A later variant takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -139,7 +142,27 @@ pub fn task_uses(tasks: &[(Task, Digest)]) -> BTreeMap<Digest, TaskUse> {
     uses
 }
 
-/// Chooses the images to remove.
+/// The pulled images without a tag that a later image of their repository has replaced on this node.
+/// The node removes those that a manager does not report as referenced.
+#[must_use]
+pub fn superseded<'a>(
+    images: &'a [LocalImage],
+    task_uses: &BTreeMap<Digest, TaskUse>,
+) -> Vec<&'a LocalImage> {
+    let is_superseded = |image: &&LocalImage| {
+        let is_kept = image.names.loaded
+            || !image.names.tags.is_empty()
+            || image.is_pinned
+            || (image.is_requested && image.idle < REQUEST_GRACE)
+            || task_uses.get(&image.names.id) >= Some(&TaskUse::Recent);
+        let replaces =
+            |it: &LocalImage| it.idle < image.idle && !it.repositories.is_disjoint(&image.repositories);
+        !is_kept && images.iter().any(replaces)
+    };
+    images.iter().filter(is_superseded).collect()
+}
+
+/// Chooses the images to remove under disk pressure.
 #[must_use]
 pub fn plan(situation: &Situation<'_>) -> Plan {
     let Situation { disk, blocked_write, images, .. } = *situation;

@@ -27,15 +27,16 @@ fn names(letter: char, loaded: bool) -> ImageNames {
     ImageNames { id: digest(letter), roots, tags, loaded }
 }
 
-/// Plans for a disk of 1000 bytes with a reserve of 100. Each image is `LETTER MINUTES_IDLE FLAG…`
-/// and has one layer of 50 bytes.
-fn planned(free: u64, blocked_write: Option<u64>, has_manager: bool, store: &str) -> String {
+/// Each image is `LETTER MINUTES_IDLE FLAG…` and has one layer of 50 bytes.
+fn parse(store: &str) -> (Vec<LocalImage>, BTreeMap<Digest, TaskUse>, ImageUses) {
     let (mut images, mut task_uses, mut uses) = (Vec::new(), BTreeMap::new(), ImageUses::default());
     for text in store.split(", ") {
         let words: Vec<&str> = text.split(' ').collect();
         let (letter, has) = (words[0].parse().unwrap(), |flag| words.contains(&flag));
         let id = digest(letter);
         images.push(LocalImage {
+            repositories: [if has("other") { "other" } else { "app" }.to_owned()].into(),
+            is_requested: has("requested"),
             names: names(letter, has("loaded")),
             layers: vec![(if has("shared") { digest('0') } else { id }, 50)],
             idle: Duration::from_secs(60 * words[1].parse::<u64>().unwrap()),
@@ -47,6 +48,27 @@ fn planned(free: u64, blocked_write: Option<u64>, has_manager: bool, store: &str
         uses.referenced.extend(has("referenced").then_some(id));
         uses.copied.extend(has("copied").then_some(id));
     }
+    (images, task_uses, uses)
+}
+
+#[test]
+fn only_a_pulled_image_that_nothing_needs_is_superseded() {
+    for (store, expected) in [
+        ("a 3, b 2 history, c 1", "ab"),
+        ("a 3, b 2 other", ""),
+        ("a 3 loaded, b 3 pinned, c 3 recent, d 3 active, t 3, z 1", ""),
+        ("a 3 requested, b 2000 requested, c 1", "b"),
+    ] {
+        let (mut images, task_uses, _) = parse(store);
+        images.iter_mut().filter(|it| it.names.id != digest('t')).for_each(|it| it.names.tags.clear());
+        let found = superseded(&images, &task_uses);
+        assert_eq!(letters(found.iter().map(|it| it.names.id)), expected, "{store}");
+    }
+}
+
+/// Plans for a disk of 1000 bytes with a reserve of 100.
+fn planned(free: u64, blocked_write: Option<u64>, has_manager: bool, store: &str) -> String {
+    let (images, task_uses, uses) = parse(store);
     let plan = plan(&Situation {
         disk: DiskSpace { total: 1_000, free, reserve: 100 },
         blocked_write,

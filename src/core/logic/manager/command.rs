@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::model::project_record;
 use super::io::{Command, CommandError, Output, Reply, View};
 use super::nodes::{NewNode, dispatcher_of};
 use super::spec_rules::{check_change, check_expressions};
@@ -314,6 +315,8 @@ impl Manager {
             service,
             None,
         ));
+        let service = Arc::clone(service);
+        changes.extend(self.record_in_project(&service.spec).unwrap_or_default());
         self.write_request(request, vec![current], changes)?;
         Ok(None)
     }
@@ -437,6 +440,7 @@ impl Manager {
             configs: store.configs().cloned().collect(),
             registry_auths: resources(registry_auth::KIND),
             project_files: resources(project::RESOURCE_KIND),
+            projects: resources(project_record::RESOURCE_KIND),
             image_tags: store
                 .resource_named(tag_record::RESOURCE_KIND, tag_record::RESOURCE_NAME)
                 .cloned(),

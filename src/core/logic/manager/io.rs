@@ -362,6 +362,8 @@ pub struct View {
     pub registry_auths: Vec<Arc<Resource>>,
     /// The files of Compose projects ([`crate::model::engine::project`]), which may hold secrets.
     pub project_files: Vec<Arc<Resource>>,
+    /// Each has an encoded [`ProjectRecord`](crate::model::project_record::ProjectRecord).
+    pub projects: Vec<Arc<Resource>>,
     /// The encoded [`TagRecord`](crate::model::image::tag_record::TagRecord), if there is one.
     pub image_tags: Option<Arc<Resource>>,
     /// Tasks, including statuses that are not yet logged.

@@ -31,6 +31,7 @@ mod mesh;
 mod networks;
 mod nodes;
 mod payloads;
+mod projects;
 mod raft_outputs;
 mod recover;
 mod replicas;

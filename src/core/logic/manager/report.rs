@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use crate::logic::data::mounted_names;
 use super::io::Report;
 use super::{LeaderState, Leadership, Manager};
 use crate::base::collections::{BTreeMap, BTreeSet};
@@ -171,9 +172,13 @@ impl Manager {
         }
         self.on_node_returned(now, node, &changed);
         let batch = self.config.report_batch;
-        let cleaned = if self.leader.waiting.is_empty() { CLEANUP_DELAY } else { batch };
         for id in report.cleaned {
-            if let Some(pending) = self.pending_report(now, node, id, cleaned) {
+            // A restore, a switchover or a move waits until the tasks on its data have no address.
+            let has_data = |task: &Arc<Task>| mounted_names(task).next().is_some();
+            let is_awaited =
+                !self.leader.waiting.is_empty() || self.leader.planned.task(id).is_some_and(has_data);
+            let wait = if is_awaited { batch } else { CLEANUP_DELAY };
+            if let Some(pending) = self.pending_report(now, node, id, wait) {
                 pending.cleaned = true;
             }
         }

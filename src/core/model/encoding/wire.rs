@@ -130,6 +130,8 @@ impl Kind {
     pub(crate) const REGISTRY_AUTH: Self = Self(208);
     /// The digests of tags that the leader has resolved.
     pub(crate) const IMAGE_TAGS: Self = Self(220);
+    /// What outlives the services of a Compose project.
+    pub(crate) const PROJECT_RECORD: Self = Self(221);
     /// The progress of a restore from a backup.
     pub(crate) const RESTORE_RECORD: Self = Self(230);
     /// What a node runs, for the leader of a restored cluster.

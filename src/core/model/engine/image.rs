@@ -110,6 +110,20 @@ engine! {
         always { descriptor: Descriptor, platforms: Vec<OciPlatform> }
     }
 
+    /// `GET /skep/image-variants?image=NAME`. Docker does not have it.
+    ImageVariants {
+        always {
+            /// Of the index, or of the only manifest.
+            digest: String,
+            /// The digest of the manifest for each platform, such as `linux/arm/v7`.
+            manifests: Vec<PlatformManifest>,
+        }
+    }
+
+    PlatformManifest {
+        always { platform: String, digest: String }
+    }
+
     /// An OCI content descriptor.
     Descriptor {
         always { media_type: String = "mediaType", digest: String = "digest", size: i64 = "size" }

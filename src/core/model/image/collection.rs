@@ -1,4 +1,4 @@
-//! The types with which a node decides which images to remove under disk pressure.
+//! The types with which a node decides which images to remove.
 
 use std::time::Duration;
 
@@ -41,10 +41,14 @@ pub struct ImageUses {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalImage {
     pub names: ImageNames,
+    /// Its names without tags and digests.
+    pub repositories: BTreeSet<String>,
     /// The diff ID and the disk space of each layer, compressed and unpacked together.
     pub layers: Vec<(Digest, u64)>,
     /// The time since the image was last pulled, loaded or used to create a container.
     pub idle: Duration,
     /// A pull, a load or the creation of a container needs the image, or it is the built-in one.
     pub is_pinned: bool,
+    /// A client has pulled it by digest, as an update does first, and nothing has used it yet.
+    pub is_requested: bool,
 }

@@ -113,7 +113,7 @@ impl Platform {
             ("arm", "v7") => arm[1..].to_vec(),
             ("arm", "v6") => arm[2..].to_vec(),
             ("arm", _) => arm[3..].to_vec(),
-            ("amd64", _) => vec![("amd64", ""), ("386", "")],
+            ("amd64", _) => vec![("amd64", ""), ("amd64", "v2"), ("386", "")],
             _ => vec![(self.architecture.as_str(), self.variant.as_str())],
         }
     }

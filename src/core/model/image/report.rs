@@ -35,6 +35,15 @@ pub struct Distribution {
     pub size: u64,
     /// The supported platforms.
     pub platforms: Vec<Platform>,
+    /// Empty if it is not known which manifests the image has.
+    pub variants: Vec<ImageVariant>,
+}
+
+/// The manifest that an image has for one platform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageVariant {
+    pub platform: Platform,
+    pub manifest: Digest,
 }
 
 /// One line of Docker's progress stream.

@@ -423,6 +423,7 @@ impl ActionRunner {
                 // In the background, because a collection may wait for a manager.
                 let images = Arc::clone(&self.images);
                 smol::unblock(move || images.collect_if_needed()).detach();
+                self.images.collect_superseded();
                 Ok(lease)
             });
         pulled.map_err(|error| {

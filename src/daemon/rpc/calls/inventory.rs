@@ -79,7 +79,9 @@ async fn perform(shared: &Shared, command: ImageCommand) -> Result<Inventory, St
                 if fetcher.store.can_serve(&name) {
                     return Ok(());
                 }
-                fetcher.fetch((&name, &reference), None, &cancelled, &mut |_| {}).map(drop)
+                fetcher
+                    .fetch((&name, &reference), None, &cancelled, &mut |_| {})
+                    .map(|_| fetcher.store.collect_superseded())
             });
             fetched.await.map_err(|failed| error_chain::format(&failed.error))?;
             Ok(Inventory::default())

@@ -1,5 +1,7 @@
 //! The update of one service, and its writes.
 
+use crate::cli::deploy::plan::variants::Manifests;
+use crate::cli::tasks::ObservedTask;
 use crate::base::collections::BTreeSet;
 use crate::cli::client::{Client, services};
 use crate::cli::deploy::apply::failed_to;
@@ -28,22 +30,27 @@ pub(super) struct Change {
     pub needs: BTreeSet<String>,
     /// The volumes and bind sources that these services write to.
     pub data: BTreeSet<String>,
+    /// Those of the new image.
+    pub manifests: Manifests,
     pub stage: Stage,
 }
 
 impl Change {
-    /// Changes nothing, unless the service has an unfinished update.
-    pub(super) fn new(service: &Service, needs: BTreeSet<String>, data: BTreeSet<String>) -> Self {
+    /// Changes nothing, unless the service has an unfinished update. `tasks` is sorted by age.
+    pub(super) fn new(service: &Service, tasks: &[ObservedTask], needs: BTreeSet<String>, data: BTreeSet<String>) -> Self {
         let (mut old, new, mut stage) =
             (service.spec.clone(), service.spec.clone(), Stage::Planned);
-        if let UpdateLabels { previous_image: Some(image), previous_platforms, .. } =
+        if let UpdateLabels { previous_image: Some(image), previous_platforms, restore_points, .. } =
             new.update_labels()
         {
+            let last = tasks.iter().rfind(|it| it.service_id == service.id && it.status.container_status.is_some());
+            let ran = last.and_then(|it| it.spec.container_spec.as_ref());
+            let is_untried = new.stopped && restore_points.is_empty() && ran.is_some_and(|it| it.image == image);
+            stage = if is_untried { Stage::Stopped } else { Stage::Started };
             container(&mut old).image = image;
             old.task_template.placement.get_or_insert_default().platforms = previous_platforms;
-            stage = Stage::Started;
         }
-        Self { id: service.id.clone(), old, new, needs, data, stage }
+        Self { id: service.id.clone(), old, new, needs, data, manifests: Manifests::new(), stage }
     }
 
     pub(super) fn name(&self) -> &str {

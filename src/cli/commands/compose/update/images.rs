@@ -1,25 +1,25 @@
 //! Looks up and pulls the images of an update.
 
 use super::change::Change;
-use crate::base::collections::BTreeSet;
-use crate::cli::client::{Client, Payload, encode, nodes};
-use crate::cli::context::Context;
+use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::cli::client::{Client, nodes};
+use crate::cli::context::{Context, Destination};
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::spec::{container, image_of};
 use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::{CliError, plain};
-use crate::cli::images::{Lookup, pin};
-use crate::cli::output::pull_progress;
-use crate::compose::stack::LABEL_IMAGE;
-use crate::model::engine::image::ImageInspect;
+use crate::cli::error::{CliError, plain, report};
+use crate::cli::images::{Lookup, copy_pin, inspect, move_own_tag, move_tag, pin, pull_pinned};
+use crate::cli::parse::value;
 use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::task::TaskSpec;
 use crate::model::image::reference::{has_tag, strip_digest};
+use crate::model::local_data::LABEL_IMAGE;
 use crate::model::verdict::Verdict;
 
-/// A node that is silent for this long counts as unreachable.
-pub(super) const NODE_TIMEOUT_SECS: u64 = 10;
+const WATCHTOWER: &str = "com.centurylinklabs.watchtower.";
 
-const WATCHTOWER: &str = "com.centurylinklabs.watchtower.enable";
+/// Watchtower's labels, with the values that keep it from updating a container.
+const OPT_OUTS: [(&str, bool); 3] = [("enable", false), ("monitor-only", true), ("no-pull", true)];
 
 /// Why the service does not follow a tag in a registry.
 pub(super) fn exemption(
@@ -28,25 +28,25 @@ pub(super) fn exemption(
     snapshot: &Snapshot,
 ) -> Option<&'static str> {
     let (image, labels) = (image_of(&service.spec), &service.spec.labels);
-    let is_loaded = || {
-        let on_node = |node| inspect(&client.on_node(node), image);
-        let found = inspect(client, image)
-            .or_else(|| nodes_of(&service.id, snapshot).into_iter().find_map(on_node));
-        found.is_some_and(|found| found.repo_digests.is_empty())
+    let on_node = |node| inspect(&client.on_node(node), image);
+    let found = inspect(client, image)
+        .or_else(|| nodes_of(&service.id, snapshot).into_iter().find_map(on_node));
+    // A container has the labels of its image too.
+    let own = service.spec.task_template.container_spec.iter().map(|it| &it.labels);
+    let all = own.chain(found.iter().map(|it| &it.config.labels));
+    let opts_out = |(key, opt_out): &(&str, bool)| {
+        let text = all.clone().find_map(|labels| labels.get(&format!("{WATCHTOWER}{key}")));
+        text.and_then(|it| value::boolean(it).ok()) == Some(*opt_out)
     };
-    let mut container_labels =
-        service.spec.task_template.container_spec.iter().map(|it| &it.labels);
     if service.spec.update_labels().is_disabled {
         Some("its pull_policy allows no pull")
-    } else if container_labels
-        .any(|labels| labels.get(WATCHTOWER).is_some_and(|value| value == "false"))
-    {
+    } else if OPT_OUTS.iter().any(opts_out) {
         Some("its label excludes it from Watchtower's updates")
     } else if labels.get(LABEL_IMAGE).is_some_and(|name| name.contains('@'))
         || !has_tag(strip_digest(image))
     {
         Some("its image is pinned to a digest")
-    } else if is_loaded() {
+    } else if found.as_ref().is_some_and(|it| it.repo_digests.is_empty()) {
         Some("its image was built or loaded")
     } else if !image.contains('@') {
         Some("it has no digest to roll back to; 'up -d --pull always' records one")
@@ -55,22 +55,49 @@ pub(super) fn exemption(
     }
 }
 
-pub(super) fn inspect(node: &Client, image: &str) -> Option<ImageInspect> {
-    node.get_within(&format!("/images/{}/json", encode(image)), NODE_TIMEOUT_SECS).ok()
+/// The registry's image for each tag. Services with one tag get one digest, even if it moves meanwhile.
+#[derive(Default)]
+pub(super) struct Lookups(BTreeMap<String, Option<TaskSpec>>);
+
+impl Lookups {
+    /// `spec` with the digest that its tag has now. `None` if the lookup has failed.
+    pub(super) fn newest(
+        &mut self,
+        spec: &ServiceSpec,
+        ctx: &mut Context,
+    ) -> Result<Option<ServiceSpec>, CliError> {
+        let (tag, mut new) = (strip_digest(image_of(spec)), spec.clone());
+        if !self.0.contains_key(tag) {
+            let login = registry_auth::header_or_warn(ctx, tag)?;
+            tag.clone_into(&mut container(&mut new).image);
+            let is_found =
+                pin(ctx, &mut new.task_template, true, login.as_deref())? == Lookup::Done;
+            self.0.insert(tag.to_owned(), is_found.then(|| new.task_template.clone()));
+        }
+        Ok(self.0[tag].as_ref().map(|pinned| {
+            copy_pin(&mut new.task_template, pinned);
+            new
+        }))
+    }
+
+    pub(super) fn failed(&self) -> Vec<String> {
+        self.0.iter().filter(|it| it.1.is_none()).map(|it| it.0.clone()).collect()
+    }
 }
 
-/// Pins `spec` to the digest that its tag has now.
-pub(super) fn look_up(spec: &mut ServiceSpec, ctx: &mut Context) -> Result<(), CliError> {
-    let tag = strip_digest(image_of(spec)).to_owned();
-    let login = registry_auth::header_or_warn(ctx, &tag)?;
-    container(spec).image.clone_from(&tag);
-    match pin(ctx, &mut spec.task_template, true, login.as_deref())? {
-        Lookup::Done => Ok(()),
-        Lookup::Skipped | Lookup::NotFound | Lookup::Failed => Err(plain(format!(
-            "cannot look up {tag} for service {}, so nothing was updated: try again later, or name \
-             the other services",
-            spec.name
-        ))),
+/// Makes the tags of these pinned images mean the same on all nodes. A failure is only a warning,
+/// because the services name their digests.
+pub(super) fn move_tags(images: &BTreeSet<&str>, ctx: &Context) {
+    let nodes = nodes::reachable(&ctx.client).unwrap_or_default();
+    for image in images {
+        let own = move_own_tag(&ctx.redirected(Destination::Nowhere), image);
+        let others = nodes.iter().map(|node| move_tag(&node.client, image));
+        if let Err(error) = others.fold(own, Result::and) {
+            report(ctx.for_progress().print_error(&format!(
+                "WARNING: cannot move the tag {} on a node: {error}",
+                strip_digest(image)
+            )));
+        }
     }
 }
 
@@ -86,9 +113,9 @@ pub(super) fn pull(
         ctx.print_line(&format!("Pulling {} for service {}", strip_digest(image), change.name()))?;
         let nodes = nodes_of(&change.id, before);
         if nodes.is_empty()
-            || nodes.iter().any(|node| pull_on(&manager.on_node(node), image, ctx).is_err())
+            || nodes.iter().any(|node| pull_pinned(&manager.on_node(node), image, ctx).is_err())
         {
-            pull_on(&manager, image, ctx).map_err(|error| {
+            pull_pinned(&manager, image, ctx).map_err(|error| {
                 plain(format!("cannot pull {image}, so nothing was updated: {error}"))
             })?;
         }
@@ -101,22 +128,12 @@ pub(super) fn pull_previous(changes: &[Change], ctx: &mut Context) -> Result<(),
     let (nodes, manager) = (nodes::reachable(&ctx.client)?, ctx.client.clone());
     for image in changes.iter().map(|change| image_of(&change.old)) {
         if nodes.iter().all(|node| inspect(&node.client, image).is_none()) {
-            pull_on(&manager, image, ctx).map_err(|error| {
+            pull_pinned(&manager, image, ctx).map_err(|error| {
                 plain(format!("no node has {image}, and its pull has failed: {error}"))
             })?;
         }
     }
     Ok(())
-}
-
-fn pull_on(node: &Client, image: &str, ctx: &mut Context) -> Result<(), CliError> {
-    if inspect(node, image).is_some() {
-        return Ok(());
-    }
-    let node = node.with_registry_auth(registry_auth::header_or_warn(ctx, image)?.as_deref());
-    let path = format!("/images/create?fromImage={}&storedAuth=1", encode(image));
-    let quiet = !ctx.is_terminal;
-    pull_progress::render(node.stream("POST", &path, Payload::None)?.body, ctx, quiet)
 }
 
 /// The IDs of the nodes on which the service with this ID runs or has completed.

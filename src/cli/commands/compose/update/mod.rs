@@ -21,10 +21,9 @@ mod plan;
 mod repaired;
 mod updater;
 
-use std::io::ErrorKind;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use self::plan::UpdatePlan;
+use crate::cli::update_lock::lock;
 use self::change::Change;
 use self::updater::Updater;
 use crate::cli::args::compose::Update;
@@ -41,11 +40,7 @@ use crate::model::volume::argument;
 
 pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let _lock = lock(&project.name, ctx)?;
-    let mut before = Snapshot::fetch(&ctx.client, &project.name)?;
-    before.services.retain(|Service { spec, .. }| {
-        matches!(spec.kind(), ServiceKind::Compose | ServiceKind::Standalone)
-    });
-    before.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    let mut before = fetch(&project.name, ctx)?;
     repaired::finish(args, &mut before, &mut ctx.for_progress())?;
     check_request(args, &project.name, &before.services)?;
     if feature_level(&ctx.client)? < LEVEL {
@@ -53,11 +48,33 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
             "the cluster still supports an older release: see 'skep help upgrading'",
         ));
     }
-    let changes = plan::changes(args, &before, ctx)?;
-    if changes.is_empty() {
-        return ctx.for_progress().print_line("Nothing to update");
+    if undo_interrupted(args, &project.name, &before, ctx)? {
+        before = fetch(&project.name, ctx)?;
     }
-    let mut updater = Updater::new(args, &project.name, &before, changes, ctx.for_progress())?;
+    check_unfinished(args, &project.name, &before.services)?;
+    let UpdatePlan { changes, failed_lookups } = plan::plan(args, &project.name, &before, ctx)?;
+    let result = if changes.is_empty() { "nothing was" } else { "not all services were" };
+    if !changes.is_empty() {
+        apply(args, Updater::new(args, &project.name, &before, changes, ctx.for_progress())?, ctx)?;
+    } else if failed_lookups.is_empty() {
+        ctx.for_progress().print_line("Nothing to update")?;
+    }
+    if failed_lookups.is_empty() {
+        return Ok(());
+    }
+    Err(plain(format!("cannot look up {}, so {result} updated: try again later", failed_lookups.join(", "))))
+}
+
+fn fetch(project: &str, ctx: &Context) -> Result<Snapshot, CliError> {
+    let mut snapshot = Snapshot::fetch_confirmed(&ctx.client, project)?;
+    snapshot.services.retain(|Service { spec, .. }| {
+        matches!(spec.kind(), ServiceKind::Compose | ServiceKind::Standalone)
+    });
+    snapshot.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    Ok(snapshot)
+}
+
+fn apply(args: &Update, mut updater: Updater<'_>, ctx: &mut Context) -> Result<(), CliError> {
     if args.rollback {
         return updater.run_rollback();
     }
@@ -70,19 +87,20 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
     lines.try_for_each(|line| ctx.print_line(&format!("{verb} {line}")))
 }
 
-/// Excludes other updates of the project from this machine, until the socket is closed. They would
-/// take this one for unfinished.
-fn lock(project: &str, ctx: &Context) -> Result<UnixDatagram, CliError> {
-    let name = format!("skep-update-{}-{project:.63}", ctx.client.brief_info()?.swarm.node_id);
-    let bound =
-        SocketAddr::from_abstract_name(name).and_then(|name| UnixDatagram::bind_addr(&name));
-    bound.map_err(|error| match error.kind() {
-        ErrorKind::AddrInUse => {
-            plain(format!("another update of project {project} is running: wait until it ends"))
-        }
-        _ => plain(format!("cannot lock project {project}: {error}")),
-    })
+/// Rolls an unfinished update back if no new image has run on data. Returns whether it did.
+fn undo_interrupted(args: &Update, project: &str, before: &Snapshot, ctx: &mut Context) -> Result<bool, CliError> {
+    if args.rollback || (args.retry && !args.restore_data) || args.dry_run || !before.services.iter().any(is_unfinished) {
+        return Ok(false);
+    }
+    let args = &Update { rollback: true, restore_data: false, ..args.clone() };
+    let changes = plan::plan(args, project, before, ctx)?.changes;
+    if changes.iter().any(Change::may_have_migrated) {
+        return Ok(false);
+    }
+    ctx.print_error("The last update was interrupted before a new image could change data.")?;
+    Updater::new(args, project, before, changes, ctx.for_progress())?.run_rollback().map(|()| true)
 }
+
 
 fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(), CliError> {
     if args.rollback && (args.retry || args.dry_run || !args.services.is_empty()) {
@@ -105,6 +123,10 @@ fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(
             held.spec.name
         )));
     }
+    Ok(())
+}
+
+fn check_unfinished(args: &Update, project: &str, services: &[Service]) -> Result<(), CliError> {
     match choices(args, project, services) {
         None if args.rollback => Err(plain(format!(
             "project {project} has no unfinished update: to undo a finished one, put the older \

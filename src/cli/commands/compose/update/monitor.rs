@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal};
 
+use crate::cli::images::{NODE_TIMEOUT_SECS, inspect};
+use crate::cli::client::encode;
+use crate::model::image::reference::strip_digest;
 use super::change::Change;
-use super::images::{NODE_TIMEOUT_SECS, inspect};
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose::Update;
@@ -41,6 +43,9 @@ const START_FAILURES_MAX: usize = 3;
 
 /// How long the previous images must work. Their dependents may be down meanwhile.
 const ROLLBACK_PERIOD_SECS: u64 = 5;
+
+/// A slower response has waited for the managers to reach each other.
+const QUORUM_DELAY: Duration = Duration::from_secs(3);
 
 /// How many lines of a failed task are printed.
 const LOG_LINES: u32 = 10;
@@ -93,6 +98,8 @@ pub(super) struct Monitor<'a> {
     services: Vec<Watched>,
     /// The service that made [`Self::wait`] fail.
     pub failed: Option<String>,
+    /// The services that may have lost a node or the network meanwhile.
+    pub disturbed: BTreeSet<String>,
 }
 
 impl<'a> Monitor<'a> {
@@ -105,6 +112,7 @@ impl<'a> Monitor<'a> {
             is_rollback: false,
             services: Vec::new(),
             failed: None,
+            disturbed: BTreeSet::new(),
         }
     }
 
@@ -129,16 +137,32 @@ impl<'a> Monitor<'a> {
 
     /// Waits until all added services work.
     pub(super) fn wait(&mut self, ctx: &mut Context) -> Result<(), CliError> {
-        let start = Instant::now();
+        let (start, mut has_errors) = (Instant::now(), false);
         loop {
             let is_late = start.elapsed().as_secs() >= self.timeout_secs;
-            match Snapshot::fetch(&ctx.client, self.project) {
+            let (sent, fetched) = (Instant::now(), Snapshot::fetch(&ctx.client, self.project));
+            has_errors |= fetched.is_err();
+            fetched.iter().for_each(|it| self.record_outages(it, has_errors, sent.elapsed()));
+            match fetched {
                 Ok(snapshot) if self.step(&snapshot, is_late, ctx)? => return Ok(()),
                 // The daemon or the router may be restarting.
                 Err(error) if is_late => return Err(error),
                 Ok(_) | Err(_) => {}
             }
             pause().or_else(|error| if self.is_rollback { Ok(()) } else { Err(error) })?;
+        }
+    }
+
+    fn record_outages(&mut self, snapshot: &Snapshot, has_errors: bool, delay: Duration) {
+        let tasks = || snapshot.tasks.iter().filter(|it| it.should_run() && !it.has_ended());
+        let is_spread = BTreeSet::from_iter(tasks().map(|it| &it.node_id).filter(|it| !it.is_empty())).len() > 1;
+        for service in &snapshot.services {
+            if has_errors
+                || (is_spread && delay > QUORUM_DELAY)
+                || tasks().any(|it| it.service_id == service.id && it.is_node_absent)
+            {
+                self.disturbed.insert(service.spec.name.clone());
+            }
         }
     }
 
@@ -275,7 +299,10 @@ pub(super) fn is_image_at_fault(
             && task.spec.container_spec.iter().any(|container| container.image == image)
             && inspect(&client.on_node(&task.node_id), image).is_some()
     };
+    // The program may need the internet to start.
+    let lookup = client.get_text(&format!("/distribution/{}/json", encode(strip_digest(image))));
     Ok(outage(client, change, &Snapshot::fetch(client, project)?).is_none()
+        && !matches!(lookup, Err(CliError::Daemon { status: 500.., .. }))
         && all.iter().any(has_tried))
 }
 

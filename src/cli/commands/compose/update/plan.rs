@@ -1,35 +1,50 @@
 //! Finds the services that an update changes, and orders them. Planning writes nothing.
 
 use super::change::{Change, Stage};
-use super::{data, images};
+use super::images::{self, Lookups};
+use super::{data, is_unfinished};
 use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Update;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
-use crate::cli::deploy::plan;
+use crate::cli::credentials::registry_auth;
+use crate::cli::deploy::cluster;
 use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
 use crate::cli::deploy::plan::services::{ServicePlan, deployed_checksum};
-use crate::cli::deploy::plan::update_state::has_failed_image;
+use crate::cli::deploy::plan::update_state::has_failed;
+use crate::cli::deploy::plan::variants::{self, Manifests};
+use crate::cli::deploy::plan::{self};
 use crate::cli::deploy::spec::{dependencies, image_of, key_of};
 use crate::cli::deploy::wait::is_idle;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
-use crate::cli::images::copy_pin;
+use crate::cli::tasks::ObservedTask;
 use crate::compose::project::closure;
+use crate::model::engine::node::Node;
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::volume::ClusterVolumeList;
 use crate::model::image::reference::strip_digest;
 
-/// Each change follows those of its dependencies.
-pub(super) fn changes(
+pub(super) struct UpdatePlan {
+    /// Each follows those of its dependencies.
+    pub changes: Vec<Change>,
+    /// The tags that their registries have not resolved. Their services stay as they are.
+    pub failed_lookups: Vec<String>,
+}
+
+pub(super) fn plan(
     args: &Update,
+    project: &str,
     before: &Snapshot,
     ctx: &mut Context,
-) -> Result<Vec<Change>, CliError> {
+) -> Result<UpdatePlan, CliError> {
     let written = data::written(&ctx.client, &before.services)?;
     let mut planner = Planner {
         args,
         before,
+        nodes: ctx.client.get("/nodes")?,
+        tasks: cluster::tasks(&ctx.client, project)?,
+        lookups: Lookups::default(),
         changes: Vec::new(),
         blocking_jobs: Vec::new(),
         data: BTreeSet::new(),
@@ -40,21 +55,36 @@ pub(super) fn changes(
         let service = &before.services[index];
         let needs = needs(before, service);
         let data = needs.iter().filter_map(|name| written.get(name)).flatten().cloned().collect();
-        planner.add(service, Change::new(service, needs, data), ctx)?;
+        planner.add(service, Change::new(service, &planner.tasks, needs, data), ctx)?;
     }
     // A dry run also shows whether later updates would lack a standby.
     if args.dry_run && args.restore_data {
         data::standbys(&ctx.client, &planner.data, &<_>::default())?;
     }
-    Ok(planner.changes)
+    Ok(UpdatePlan { failed_lookups: planner.lookups.failed(), changes: planner.changes })
+}
+
+/// What the registry has for a service.
+enum Candidate {
+    /// The lookup has failed.
+    Unknown,
+    /// Its nodes would run the same manifests.
+    Unchanged,
+    /// An earlier update has failed with them.
+    Failed,
+    New(Box<ServiceSpec>, Manifests),
 }
 
 struct Planner<'a> {
     args: &'a Update,
     before: &'a Snapshot,
+    nodes: Vec<Node>,
+    /// Also those of earlier specs.
+    tasks: Vec<ObservedTask>,
+    lookups: Lookups,
     changes: Vec<Change>,
-    /// The jobs whose new image has failed. The new images of their dependents may need them.
-    blocking_jobs: Vec<String>,
+    /// The jobs that stay on their old images, with the reasons. The new images of their dependents may need them.
+    blocking_jobs: Vec<(String, String)>,
     /// The data of all selected services that follow a tag.
     data: BTreeSet<String>,
 }
@@ -66,12 +96,10 @@ impl Planner<'_> {
         mut change: Change,
         ctx: &mut Context,
     ) -> Result<(), CliError> {
-        let is_unfinished = change.stage == Stage::Started;
+        let is_unfinished = change.stage != Stage::Planned;
         let inactivity = self.inactivity(service).filter(|_| !is_unfinished);
         if !self.args.rollback && self.is_selected(service) {
-            let reason =
-                inactivity.or_else(|| images::exemption(&ctx.client, service, self.before));
-            match reason {
+            match self.skip_reason(service, ctx) {
                 Some(reason) => ctx
                     .for_progress()
                     .print_line(&format!("Skipping service {}: {reason}", change.name()))?,
@@ -130,59 +158,82 @@ impl Planner<'_> {
         ctx: &mut Context,
     ) -> Result<(), CliError> {
         self.data.extend(change.data.iter().cloned());
-        let mut new = service.spec.clone();
-        // Services with the same image get the same digest, even if the tag moves meanwhile.
-        let is_same = |other: &&Change| {
-            other.stage == Stage::Planned
-                && other.has_new_image()
-                && image_of(&other.old) == image_of(&new)
+        let name = &service.spec.name;
+        let obstacle = match self.candidate(service, ctx)? {
+            Candidate::Unchanged => return Ok(()),
+            Candidate::Unknown => lookup_has_failed(name),
+            Candidate::Failed => has_failed_before(name),
+            Candidate::New(new, manifests) => match self.blocking_relative(service, change, ctx)? {
+                Some(obstacle) => obstacle,
+                None => {
+                    check_volumes(&ctx.client, &service.spec, &new)?;
+                    (change.new, change.manifests) = (*new, manifests);
+                    return Ok(());
+                }
+            },
         };
-        match self.changes.iter().find(is_same) {
-            Some(other) => copy_pin(&mut new.task_template, &other.new.task_template),
-            None => images::look_up(&mut new, ctx)?,
-        }
-        if image_of(&new) == image_of(&service.spec) {
-            return Ok(());
-        }
-        let has_failed = !self.args.retry && has_failed_image(&new, &self.before.services);
-        let job = self.blocking_jobs.iter().find(|job| change.needs.contains(*job));
-        let sibling = self.failed_sibling(&new, ctx)?;
-        if let Some(name) = job.or(has_failed.then_some(&new.name)).or(sibling.as_ref()) {
-            ctx.print_error(&format!(
-                "Skipping service {}: the new image of {name} has failed before; --retry tries it again",
-                new.name
-            ))?;
-            self.blocking_jobs.extend(self.has_exited(service).then_some(new.name));
-            return Ok(());
-        }
-        check_volumes(&ctx.client, &service.spec, &new)?;
-        change.new = new;
+        ctx.print_error(&format!("Skipping service {name}: {obstacle}"))?;
+        self.blocking_jobs.extend(self.has_exited(service).then(|| (name.clone(), obstacle)));
         Ok(())
     }
 
-    /// A service that stays on its old image, and whose image is released together with that of
-    /// `spec`. A server and its worker must have the same version.
-    fn failed_sibling(
-        &self,
-        spec: &ServiceSpec,
+    fn candidate(&mut self, service: &Service, ctx: &mut Context) -> Result<Candidate, CliError> {
+        let old = &service.spec;
+        let Some(mut new) = self.lookups.newest(old, ctx)? else { return Ok(Candidate::Unknown) };
+        let mut manifests = Manifests::new();
+        if image_of(&new) != image_of(old) {
+            let login = registry_auth::header_or_warn(ctx, image_of(old))?;
+            let hosts = variants::hosts(self.nodes.iter(), &self.tasks, &service.id);
+            let client = ctx.client.with_registry_auth(login.as_deref());
+            manifests = variants::follow(&client, &mut new, old, &hosts).map_err(|error| {
+                let CliError::Daemon { message, .. } = error else { return error };
+                plain(format!("service {}: {message}\nNothing was updated.", old.name))
+            })?;
+        }
+        let project = self.before.services.iter().map(|it| &it.spec);
+        Ok(if image_of(&new) == image_of(old) {
+            Candidate::Unchanged
+        } else if !self.args.retry && has_failed(project, image_of(&new), &manifests) {
+            Candidate::Failed
+        } else {
+            Candidate::New(Box::new(new), manifests)
+        })
+    }
+
+    /// Why the service must wait for another one that stays on its old image. An application needs
+    /// its migration and the reverse, and a server and its worker must have the same version.
+    fn blocking_relative(
+        &mut self,
+        service: &Service,
+        change: &Change,
         ctx: &mut Context,
     ) -> Result<Option<String>, CliError> {
-        let release = owner_and_tag(image_of(spec));
-        if release.is_none() || self.args.retry || !self.args.services.is_empty() {
-            return Ok(None);
+        if let Some((_, obstacle)) =
+            self.blocking_jobs.iter().find(|it| change.needs.contains(&it.0))
+        {
+            return Ok(Some(obstacle.clone()));
         }
-        for Service { spec: other, .. } in &self.before.services {
-            if other.update_labels().failed_image.is_some()
-                && owner_and_tag(image_of(other)) == release
-            {
-                let mut newest = other.clone();
-                images::look_up(&mut newest, ctx)?;
-                if has_failed_image(&newest, &self.before.services) {
-                    return Ok(Some(newest.name));
-                }
+        let release =
+            owner_and_tag(image_of(&service.spec)).filter(|_| self.args.services.is_empty());
+        for other in self.before.services.iter().filter(|it| it.id != service.id) {
+            let is_related = (release.is_some() && owner_and_tag(image_of(&other.spec)) == release)
+                || (self.has_exited(service) && needs(self.before, other).contains(change.name()));
+            if !is_related || !self.is_selected(other) || self.skip_reason(other, ctx).is_some() {
+                continue;
+            }
+            let name = &other.spec.name;
+            match self.candidate(other, ctx)? {
+                Candidate::Unknown => return Ok(Some(lookup_has_failed(name))),
+                Candidate::Failed => return Ok(Some(has_failed_before(name))),
+                Candidate::Unchanged | Candidate::New(..) => {}
             }
         }
         Ok(None)
+    }
+
+    fn skip_reason(&self, service: &Service, ctx: &Context) -> Option<&'static str> {
+        let inactivity = self.inactivity(service).filter(|_| !is_unfinished(service));
+        inactivity.or_else(|| images::exemption(&ctx.client, service, self.before))
     }
 
     /// Whether a dependency with `restart: true` changes. Also sets the checksums that `up` expects.
@@ -209,6 +260,14 @@ impl Planner<'_> {
         }
         Ok(true)
     }
+}
+
+fn has_failed_before(service: &str) -> String {
+    format!("the new image of {service} has failed before; --retry tries it again")
+}
+
+fn lookup_has_failed(service: &str) -> String {
+    format!("the lookup of the image of {service} has failed")
 }
 
 /// `ghcr.io/shop` and `2` for `ghcr.io/shop/worker:2`. An official image has no owner.

@@ -3,16 +3,16 @@
 //! The services without data come first, so that their failure costs no restore. None of them
 //! depends on a service with data.
 
+use crate::base::collections::BTreeSet;
 use super::change::{Change, Stage, edit, edit_labels};
 use super::monitor::{self, Monitor};
 use super::{choices, data, images, is_unfinished};
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::INTERRUPTED;
-use crate::cli::context::{Context, Destination};
+use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::apply::hooks;
 use crate::cli::deploy::cluster;
-use crate::cli::deploy::plan::images::update_own_tag;
 use crate::cli::deploy::spec::image_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::deploy::wait::{is_idle, wait_until_stopped};
@@ -62,7 +62,7 @@ impl<'a> Updater<'a> {
         let Err(error) = self.apply(&mut monitor) else { return self.finish() };
         report(Err(error));
         if let Some(name) = &monitor.failed {
-            report(self.record_failure(name));
+            report(self.record_failure(name, &monitor.disturbed));
         }
         report(self.recover());
         self.fail()
@@ -211,19 +211,18 @@ impl<'a> Updater<'a> {
                 it.failed_image.take_if(|_| change.has_new_image());
             })?;
         }
-        for change in self.changes.iter().filter(|change| change.has_new_image()) {
-            update_own_tag(&self.ctx.redirected(Destination::Nowhere), image_of(&change.new));
-        }
+        let updated = self.changes.iter().filter(|change| change.has_new_image());
+        images::move_tags(&updated.map(|change| image_of(&change.new)).collect(), &self.ctx);
         Ok(())
     }
 
     /// Marks the service's new image as failed. If it has only restarted, marks its dependencies'.
-    fn record_failure(&mut self, name: &str) -> Result<(), CliError> {
+    fn record_failure(&mut self, name: &str, disturbed: &BTreeSet<String>) -> Result<(), CliError> {
         let Some(failed) = self.changes.iter().find(|change| change.name() == name) else {
             return Ok(());
         };
         report(monitor::print_log(&self.ctx, failed));
-        if !monitor::is_image_at_fault(&self.ctx.client, self.project, failed)? {
+        if !disturbed.is_disjoint(&failed.needs) || !monitor::is_image_at_fault(&self.ctx.client, self.project, failed)? {
             return self.ctx.print_error(
                 "The cause may be a node or the network, so the image does not count as failed.",
             );
@@ -234,7 +233,8 @@ impl<'a> Updater<'a> {
             {
                 let image = image_of(&change.new);
                 edit_labels(&self.ctx.client, change.name(), &|it| {
-                    it.failed_image = Some(image.to_owned())
+                    it.failed_image = Some(image.to_owned());
+                    it.failed_manifests.extend(&change.manifests);
                 })?;
                 self.ctx
                     .print_error(&format!("Later updates skip {image} unless you pass --retry."))?;
@@ -295,6 +295,8 @@ impl<'a> Updater<'a> {
         }
         result.map_err(|error| plain(format!("the rollback has failed: {error}")))?;
         let mut reverted = self.changes.iter().filter(|change| matches(change));
+        let previous = reverted.clone().filter(|it| it.has_new_image()).map(|it| image_of(&it.old));
+        images::move_tags(&previous.collect(), &self.ctx);
         reverted.try_for_each(|change| {
             edit_labels(&self.ctx.client, change.name(), &UpdateLabels::finish)
         })

@@ -30,6 +30,7 @@ mod mesh;
 mod move_coordinator;
 mod networks;
 mod older_store;
+mod projects;
 mod standby;
 mod standby_lease;
 mod standby_planned;

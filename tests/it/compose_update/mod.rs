@@ -1,5 +1,8 @@
 //! `skep compose update` with a registry whose tags move.
 
+mod images;
+mod platforms;
+
 use std::fs;
 use std::process::{Child, Stdio};
 
@@ -238,8 +241,93 @@ fn an_interrupted_update_marks_no_digest() {
         assert_eq!(version(&project, "web"), expected);
     }
     assert_up_changes_nothing(&project, "up -d");
-    choose(&project, &assert_reports(&project, 1, FAILING_UPDATE, "is unfinished"), "--retry");
+    let check = || project.node.skep(&["check", "--cluster", "--strict"]).out;
+    assert!(check().contains("app_web: update unfinished"), "{}", check());
+    project.ok(UPDATE);
+    assert_eq!(version(&project, "web"), "2");
     assert_reports(&project, 0, UPDATE, "Nothing to update");
+    assert!(!check().contains("unfinished"), "{}", check());
+}
+
+#[test]
+fn an_update_that_died_before_its_new_image_ran_is_repaired_by_the_next() {
+    let (cluster, _registry) = start(1);
+    let project = project(&cluster, "\n  db: {image: ~/db, volumes: ['./data:/data']}");
+    let script = "echo start$V >>/data/log; \
+                  trap 'touch /data/stopping; until test -e /data/go; do sleep 0.1; done; exit' TERM";
+    release(&project, "db", 1, script);
+    project.ok("up -d");
+    let data = project.path("data").display().to_string();
+    project.node.ok(&["volume", "standby", "add", "--interval=1h", "--max-pause=20s", &data]);
+    release(&project, "db", 2, script);
+    let line = format!("{UPDATE} --restore-data");
+    let mut child = project.command(&line).stderr(Stdio::null()).spawn().unwrap();
+    project.node.wait("the stop", || project.path("data/stopping").exists().then_some(()));
+    let check = || project.node.skep(&["check", "--cluster", "--strict"]).out;
+    assert!(!check().contains("unfinished"), "{}", check());
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert!(check().contains("app_db: update unfinished"), "{}", check());
+    fs::write(project.path("data/go"), "").unwrap();
+    assert_reports(&project, 0, &line, "was interrupted");
+    assert_eq!(log(&project), "start1 start1 start2");
+}
+
+#[test]
+fn watchtowers_opt_outs_and_a_failed_lookup_hold_back_only_their_services() {
+    let (cluster, _registry) = start(0);
+    let project = project(
+        &cluster,
+        &"
+  disabled: {image: ~/web, labels: {W.enable: 'False'}}
+  monitored: {image: ~/web, labels: [W.monitor-only=true]}
+  unpulled: {image: ~/web, labels: [W.no-pull=1]}
+  publisher: {image: ~/labelled}
+  web: {image: ~/web, labels: [W.enable=true, W.no-pull=false]}
+  gone: {image: ~/shop/gone}
+  sibling: {image: ~/shop/worker}"
+            .replace("W.", "com.centurylinklabs.watchtower."),
+    );
+    let release_all = |version: u32| {
+        ["web", "shop/worker"].into_iter().for_each(|name| release(&project, name, version, ""));
+        let config = json!({
+            "Cmd": ["sleep", "999"], "Env": ["PATH=/bin", format!("V={version}")], "StopSignal": "SIGKILL",
+            "Labels": {"com.centurylinklabs.watchtower.enable": "false"},
+        });
+        push(&project, "labelled", &config);
+    };
+    release_all(1);
+    release(&project, "shop/gone", 1, "");
+    project.ok("up -d");
+    release_all(2);
+    let tags = "registry/docker/registry/v2/repositories/shop/gone/_manifests/tags";
+    fs::remove_dir_all(project.node.dir.join(tags)).unwrap();
+    assert_reports(&project, 1, UPDATE, "shop/gone:latest, so not all services were updated");
+    let names = ["disabled", "monitored", "unpulled", "publisher", "web", "gone", "sibling"];
+    assert_eq!(names.map(|name| version(&project, name)).concat(), "1111211");
+}
+
+#[test]
+fn an_outage_that_has_ended_marks_no_digest() {
+    let (cluster, _registry) = start(1);
+    let project = project(
+        &cluster,
+        "
+  web: {image: ~/web, depends_on: [db], deploy: {placement: {constraints: [node.role==manager]}}}
+  db: {<<: *box, deploy: {placement: {constraints: [node.role==worker]}}}",
+    );
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "until test -e /crash; do sleep 0.1; done; sleep 1; exit 3");
+    let child = spawn_update(&project);
+    for (link, state) in [("down", "down"), ("up", "ready")] {
+        cluster.set_link(1, link);
+        cluster.wait_state(0, 1, state);
+    }
+    project.node.wait_running("app_db", 1);
+    project.ok("exec web touch /crash");
+    let output = CommandOutput::from_output(child.wait_with_output().unwrap());
+    assert!(output.code == 1 && output.err.contains("does not count as failed"), "{output:?}");
 }
 
 #[test]

@@ -1,0 +1,186 @@
+//! Applies `logic::images::platforms` to the spec of a Compose service.
+//!
+//! Nothing is checked for an image that neither the manager nor the registry can describe.
+
+use crate::base::collections::BTreeSet;
+use crate::cli::client::{Client, encode};
+use crate::cli::deploy::cluster::Cluster;
+use crate::cli::deploy::spec::{container, image_of};
+use crate::cli::error::CliError;
+use crate::cli::images::copy_pin;
+use crate::cli::tasks::ObservedTask;
+use crate::compose::stack::{ARCHITECTURE_CONSTRAINT, ResolveImage, Service as Wanted};
+use crate::logic::images::platforms::{Need, select};
+use crate::model::engine::image::ImageVariants;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::task::Platform as PlacementPlatform;
+use crate::model::image::digest::Digest;
+use crate::model::image::platform::Platform;
+use crate::model::image::reference::strip_digest;
+use crate::model::image::report::ImageVariant;
+use crate::model::local_data::LABEL_IMAGE;
+
+/// The manifests that a service's nodes run. Empty if they are not known.
+pub(crate) type Manifests = BTreeSet<Digest>;
+
+struct Image {
+    /// `NAME:TAG@DIGEST`.
+    name: String,
+    variants: Vec<ImageVariant>,
+}
+
+impl Image {
+    fn fetch(client: &Client, name: &str) -> Option<Self> {
+        let path = format!("/skep/image-variants?image={}", encode(name));
+        let ImageVariants { digest, manifests } = client.get(&path).ok()?;
+        let variants = Vec::from_iter(manifests.iter().filter_map(|it| {
+            Some(ImageVariant { platform: Platform::parse(&it.platform)?, manifest: it.digest.parse().ok()? })
+        }));
+        let name = format!("{}@{digest}", strip_digest(name));
+        (!variants.is_empty()).then_some(Self { name, variants })
+    }
+
+    fn of(client: &Client, spec: &ServiceSpec) -> Option<Self> {
+        Self::fetch(client, Some(image_of(spec)).filter(|it| it.contains('@'))?)
+    }
+
+    /// Pins `spec` to this image, or to one of its manifests.
+    fn apply(&self, spec: &mut ServiceSpec, hosts: &[Platform], need: Need<'_>) -> Result<Manifests, CliError> {
+        let selection = select(&self.variants, hosts, need).map_err(|it| self.lacks(&it, need))?;
+        let (name, variants) = match selection.pin {
+            Some(pin) => (format!("{}@{}", strip_digest(&self.name), pin.manifest), std::slice::from_ref(pin)),
+            None => (self.name.clone(), &self.variants[..]),
+        };
+        if image_of(spec) != name {
+            container(spec).image = name;
+            let placement = |ImageVariant { platform, .. }: &ImageVariant| {
+                PlacementPlatform::for_placement(platform.os.clone(), platform.architecture.clone())
+            };
+            spec.task_template.placement.get_or_insert_default().platforms = variants.iter().map(placement).collect();
+        }
+        Ok(selection.manifests)
+    }
+
+    fn lacks(&self, needed: &Platform, need: Need<'_>) -> CliError {
+        let offered = Vec::from_iter(self.variants.iter().map(|it| it.platform.to_string())).join(", ");
+        let (subject, remedy) = match need {
+            Need::Any => ("the node needs", "use another tag, or build the image"),
+            Need::Platform(_) => ("the service asks for", "use another tag or platform"),
+            Need::Like(_) => (
+                "the service runs",
+                "wait for the publisher's repair, or set another `platform` if the data allows that",
+            ),
+        };
+        let name = strip_digest(&self.name);
+        let message = format!("image {name} is only for {offered}, but {subject} {needed}: {remedy}");
+        CliError::Daemon { status: 409, message, code: <_>::default() }
+    }
+}
+
+/// The platforms of those `nodes` that have the service's tasks, or else of all of them.
+pub(crate) fn hosts<'a>(
+    nodes: impl Iterator<Item = &'a Node> + Clone,
+    tasks: &[ObservedTask],
+    service: &str,
+) -> Vec<Platform> {
+    let own = || tasks.iter().filter(|it| it.service_id == service);
+    let last = own().rfind(|it| it.status.container_status.is_some());
+    let has_task = |node: &&Node| own().filter(|it| !it.has_ended()).chain(last).any(|it| it.node_id == node.id);
+    let is_placed = nodes.clone().any(|it| has_task(&it));
+    let platforms = nodes.filter(|it| !is_placed || has_task(it)).map(|it| &it.description.platform);
+    platforms.filter_map(|it| Platform::parse(&it.architecture)).collect()
+}
+
+/// Keeps the architecture of `previous`, and also its digest if the nodes would run the same manifests.
+pub(crate) fn follow(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    previous: &ServiceSpec,
+    hosts: &[Platform],
+) -> Result<Manifests, CliError> {
+    let Some(new) = Image::of(client, spec) else { return Ok(Manifests::new()) };
+    let Some(old) = Image::of(client, previous) else { return new.apply(spec, hosts, Need::Any) };
+    let manifests = new.apply(spec, hosts, Need::Like(&old.variants))?;
+    let is_same_tag = strip_digest(&old.name) == strip_digest(&new.name)
+        && spec.labels.get(LABEL_IMAGE) == previous.labels.get(LABEL_IMAGE);
+    if is_same_tag && select(&old.variants, hosts, Need::Any).is_ok_and(|it| it.manifests == manifests) {
+        copy_pin(&mut spec.task_template, &previous.task_template);
+    }
+    Ok(manifests)
+}
+
+/// `eligible` has the IDs of the nodes that satisfy the service's constraints.
+pub(crate) fn choose_for_deploy(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    desired: &Wanted,
+    previous: Option<&ServiceSpec>,
+    (cluster, eligible): (&Cluster, &[String]),
+    warnings: &mut Vec<String>,
+) -> Result<Manifests, CliError> {
+    let nodes = cluster.nodes.iter().filter(|it| eligible.contains(&it.id));
+    // A changed `platform` is the user's request for another architecture.
+    if let Some(previous) = previous.filter(|it| architecture_constraints(it) == architecture_constraints(spec)) {
+        let id = cluster.service(&previous.name).map_or("", |it| &it.id);
+        let hosts = hosts(nodes.clone(), &cluster.tasks, id);
+        warnings.extend(desired.platform.as_ref().and_then(|it| unused_platform(client, previous, &hosts, it)));
+        if image_of(previous) == image_of(spec) {
+            return Ok(Manifests::new());
+        }
+        match follow(client, spec, previous, &hosts) {
+            // So is a tag that exists only for another one.
+            Err(_) if previous.labels.get(LABEL_IMAGE) != spec.labels.get(LABEL_IMAGE) => {}
+            result => return result,
+        }
+    }
+    choose_new(client, spec, desired, &hosts(nodes, &[], ""))
+}
+
+fn choose_new(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    desired: &Wanted,
+    hosts: &[Platform],
+) -> Result<Manifests, CliError> {
+    let listed = spec.task_template.placement.iter().flat_map(|it| &it.platforms);
+    let is_native = listed.clone().any(|it| hosts.iter().any(|host| host.architecture == it.architecture));
+    if desired.platform.is_none() && is_native {
+        return Ok(Manifests::new());
+    }
+    let Some(mut image) = Image::of(client, spec) else { return Ok(Manifests::new()) };
+    let need = desired.platform.as_ref().map_or(Need::Any, Need::Platform);
+    // A node's tag may name the manifest that another service has selected.
+    let may_ask = desired.resolve_image != Some(ResolveImage::Never) && !image_of(&desired.spec).contains('@');
+    if let ([only], true) = (&image.variants[..], may_ask)
+        && desired.platform.as_ref() != Some(&only.platform)
+        && let Some(index) = Image::fetch(client, strip_digest(&image.name))
+        && (index.variants.contains(only) || select(&image.variants, hosts, need).is_err())
+    {
+        image = index;
+    }
+    image.apply(spec, hosts, need)
+}
+
+fn architecture_constraints(spec: &ServiceSpec) -> Vec<&String> {
+    let constraints = spec.task_template.placement.iter().flat_map(|it| &it.constraints);
+    constraints.filter(|it| it.starts_with(ARCHITECTURE_CONSTRAINT)).collect()
+}
+
+/// Release 0.8.0 has started a service with its node's architecture, whatever its `platform`.
+fn unused_platform(
+    client: &Client,
+    spec: &ServiceSpec,
+    hosts: &[Platform],
+    wanted: &Platform,
+) -> Option<String> {
+    let image = Image::of(client, spec)?;
+    let manifests = select(&image.variants, hosts, Need::Any).ok()?.manifests;
+    let mut running = image.variants.iter().filter(|it| manifests.contains(&it.manifest));
+    let other = &running.find(|it| it.platform.architecture != wanted.architecture)?.platform;
+    Some(format!(
+        "service {} stays on {other}, with which it may have written data. To switch to {wanted}, \
+         deploy it once with 'platform: {other}', and then with {wanted} again",
+        spec.name
+    ))
+}

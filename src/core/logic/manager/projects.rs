@@ -1,0 +1,36 @@
+//! Adds a removed Compose service to its project's record, whichever client removes it.
+
+use super::Manager;
+use crate::base::id::ResourceId;
+use crate::model::compose_labels::PROJECT;
+use crate::model::entry::Change;
+use crate::model::kind::ServiceKind;
+use crate::model::object::{Object, ObjectId};
+use crate::model::project_record::{LEVEL, ProjectRecord, RECORDS_MAX, RESOURCE_KIND};
+use crate::model::resource::Resource;
+use crate::model::service::ServiceSpec;
+
+impl Manager {
+    /// The changes that share an entry with the removal. None if the record is from a newer release.
+    pub(super) fn record_in_project(&mut self, spec: &ServiceSpec) -> Option<Vec<Change>> {
+        let is_recorded = spec.kind() == ServiceKind::Compose && self.log_level() >= LEVEL;
+        let (name, store) = (spec.labels.get(PROJECT).filter(|_| is_recorded)?, &self.leader.planned);
+        let old = store.resource_named(RESOURCE_KIND, name);
+        let record = old.map(|it| ProjectRecord::decode(&it.payload)).transpose().ok()?;
+        let mut record = record.unwrap_or_default();
+        record.add(spec);
+        let resource = Resource {
+            id: old.map_or_else(|| ResourceId::new(self.rng.next_u128()), |it| it.id),
+            meta: old.map(|it| it.meta).unwrap_or_default(),
+            kind: RESOURCE_KIND.to_owned(),
+            name: name.clone(),
+            labels: <_>::default(),
+            payload: record.encode().ok()?,
+        };
+        let records = || store.resources().filter(|it| it.kind == RESOURCE_KIND);
+        let is_full = old.is_none() && records().count() >= RECORDS_MAX;
+        let oldest = records().min_by_key(|it| it.meta.version).filter(|_| is_full);
+        let removal = oldest.map(|it| Change::Remove(ObjectId::Resource(it.id)));
+        Some(removal.into_iter().chain([Change::Put(Object::Resource(Box::new(resource)))]).collect())
+    }
+}

@@ -1,0 +1,123 @@
+//! Which image a service gets after `down`, and which images the nodes keep.
+
+use std::fs;
+
+use super::{FAILING_UPDATE, REGISTRY, UPDATE, assert_reports, project, release, start, version};
+use crate::node::Node;
+use crate::test_registry::{noise_archive, push_archive};
+
+/// The version of the image that has the tag on this node.
+fn tagged_version(node: &Node, name: &str) -> Option<String> {
+    let format = "--format={{index .Config.Env 1}}";
+    let output = node.skep(&["image", "inspect", format, &format!("{REGISTRY}/{name}")]);
+    output.out.trim().strip_prefix("V=").map(str::to_owned)
+}
+
+#[test]
+fn a_failed_image_does_not_start_after_down() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web}");
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    release(&project, "web", 2, "exit 3");
+    project.ok("pull");
+    assert_reports(&project, 1, FAILING_UPDATE, "have their previous images");
+    assert_eq!(tagged_version(project.node, "web").unwrap(), "1");
+    for lines in [&["down"][..], &["down", "pull"], &["down --rmi all"]] {
+        lines.iter().for_each(|line| _ = project.ok(line));
+        assert_eq!(project.ok("run --rm web $ echo $V"), "1", "{lines:?}");
+        project.ok("up -d");
+        assert_eq!(version(&project, "web"), "1", "{lines:?}");
+    }
+    project.node.ok(&["service", "rm", "app_web"]);
+    assert_reports(&project, 0, "up -d --pull always", "the newer one has failed");
+    assert_reports(&project, 0, UPDATE, "has failed before");
+
+    project.ok("down -v");
+    project.ok("pull");
+    assert_eq!(project.ok("run --rm web $ echo $V"), "2");
+}
+
+#[test]
+fn no_node_brings_back_an_older_image() {
+    let (cluster, registry) = start(1);
+    let on = |role| {
+        format!(
+            "\n  web: {{image: {REGISTRY}/web, deploy: {{placement: {{constraints: [node.role=={role}]}}}}}}"
+        )
+    };
+    let project = project(&cluster, &on("worker"));
+    let upgrade = |number: u32, lines: &[&str]| {
+        release(&project, "web", number, "");
+        lines.iter().for_each(|line| _ = project.ok(line));
+        assert_eq!(version(&project, "web"), number.to_string(), "{lines:?}");
+    };
+    upgrade(1, &["up -d"]);
+    upgrade(2, &["down --rmi all", "up -d"]);
+    project.write(&on("manager"));
+    project.ok("up -d");
+    upgrade(3, &[UPDATE]);
+    assert_ne!(tagged_version(&cluster.nodes[1], "web").as_deref(), Some("2"));
+    cluster.nodes[1].ok(&["pull", &format!("{REGISTRY}/web")]);
+    upgrade(4, &["down", "pull", "up -d"]);
+    project.ok("down");
+    project.node.wait("the prune", || {
+        project.node.ok(&["system", "prune", "-af"]);
+        tagged_version(project.node, "web").is_none().then_some(())
+    });
+    project.ok("up -d");
+    assert_eq!(version(&project, "web"), "4");
+    project.ok("down");
+    drop(registry);
+    project.ok("up -d --pull always");
+    assert_eq!(version(&project, "web"), "4");
+}
+
+#[test]
+fn each_node_removes_the_images_that_updates_have_replaced() {
+    let (cluster, _registry) = start(1);
+    let project = project(&cluster, "\n  web: {image: ~/web, volumes: ['./data:/data']}");
+    let (name, node) = (format!("{REGISTRY}/web"), project.node);
+    for seed in [1, 2] {
+        node.ok(&["image", "load", "-qi", &noise_archive(node, &format!("{name}:built"), seed, 8)]);
+    }
+    let count = |node: &Node| node.ok(&["image", "ls", "-aq"]).lines().count();
+    let before = [0, 1].map(|n| count(&cluster.nodes[n]));
+    for number in 1..=5 {
+        release(&project, "web", number, "");
+        project.ok(if number == 1 { "up -d" } else { "update --monitor 0" });
+        let image = node.ok(&[
+            "service",
+            "inspect",
+            "--format={{.Spec.TaskTemplate.ContainerSpec.Image}}",
+            "app_web",
+        ]);
+        node.wait("the second copy", || {
+            (cluster.nodes[1].skep(&["image", "inspect", &image]).code == 0).then_some(())
+        });
+    }
+    for (node, before) in cluster.nodes.iter().zip(before) {
+        node.wait("only the current and the previous image", || {
+            (count(node) == before + 2).then_some(())
+        });
+    }
+}
+
+#[test]
+fn an_unchanged_pull_reads_no_layer() {
+    let (cluster, _registry) = start(0);
+    let (project, image) =
+        (project(&cluster, "\n  web: {image: ~/web}"), format!("{REGISTRY}/web"));
+    push_archive(project.node, &noise_archive(project.node, "web:1", 1, 4 << 20), &image);
+    project.ok("pull");
+    let bytes_read = || {
+        let io = fs::read_to_string(format!("/proc/{}/io", project.node.daemon_pid())).unwrap();
+        io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse::<u64>().ok()).unwrap()
+    };
+    let start = bytes_read();
+    project.ok("pull");
+    let trusted = bytes_read() - start;
+    project.node.ok(&["pull", &image]);
+    let repaired = bytes_read() - start;
+    assert!(trusted < 1_000_000 && repaired > 4 << 20, "{trusted} and {repaired} bytes");
+}
