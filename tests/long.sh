@@ -11,7 +11,7 @@ cd "$top"
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
-  standby:25 hint:10 boards:40 walk:60 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 vpn:3
+  standby:25 hint:10 boards:40 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 vpn:3
   upgrade:25 systemd:1 bench:230 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card pull stack_config)
@@ -104,7 +104,11 @@ stage_hint() {
 stage_boards() { tests/long/boards/run.sh; }
 
 # A random walk through a user's chores and accidents on two boards. SEED repeats one.
-stage_walk() { tests/long/walk/run.sh; }
+# Then the disk space that 30 updates take.
+stage_walk() {
+  tests/long/walk/run.sh
+  tests/long/walk/growth.sh
+}
 
 # One Compose file with nginx, a private image, Redis and PostgreSQL, through moves, a restore and removal.
 stage_stack() { tests/long/stack/run.sh; }

@@ -1,7 +1,13 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # The files of the walk share their variables.
 # The project ~/shop, its registry and its client. `db` keeps rows in ./data, and `web` has no data.
 
+need_registry
+need_packages dnsmasq:dnsmasq-base
+mkdir -p target/long
+
 registry=10.9.1.254:5000
+# Incompressible data in each version.
+padding_kib=0
 
 # What the checks expect. `home` is the board on which the user types, and `holder` has the data.
 state=running serving=1 edit=0 home=1 holder=1
@@ -33,6 +39,7 @@ publish() {
   install -D tests/long/walk/app/add.sh "$root/www/cgi-bin/add"
   ln -s /data/rows /data/faults "$root/www"
   echo "$published" >"$root/version"
+  head -c "${padding_kib}K" /dev/urandom >"$root/padding"
   if [ "$1" = broken ]; then
     touch "$root/broken"
     is_published_broken=true
@@ -70,7 +77,13 @@ YAML
 sync . app.conf compose.yaml"
 }
 
-create_project() {
+# Starts the boards, and deploys the project with its standby.   usage: start_project LOG_FILE
+start_project() {
+  log=$1
+  : >"$log"
+  echo "nameserver ${registry%:*}" >/etc/resolv.conf
+  CARD=${CARD:-fast} start_boards two-managers
+  start_router
   publish good
   chore 'echo mine >notes.txt; sync notes.txt'
   write_files

@@ -12,21 +12,13 @@ set -euo pipefail
 . tests/long/walk/project.sh
 . tests/long/walk/steps.sh
 . tests/long/walk/checks.sh
-need_registry
-need_packages dnsmasq:dnsmasq-base
-mkdir -p target/long
 isolate "$@"
 
-log=$top/target/long/walk.log
-: >"$log"
 seed=${SEED:-$SRANDOM}
 say "SEED=$seed"
 RANDOM=$seed
 
-echo "nameserver ${registry%:*}" >/etc/resolv.conf
-CARD=${CARD:-fast} start_boards two-managers
-start_router
-create_project
+start_project "$top/target/long/walk.log"
 start_client
 
 count=${STEPS:-200}
