@@ -16,7 +16,6 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::api::{Api, convert};
 use crate::daemon::engine::Engine;
-use crate::host::images::PullRequest;
 use crate::model::engine::image::{ImageVariants, ImagesPruneReport, PlatformManifest};
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
 use crate::model::error_code::ErrorCode;
@@ -188,10 +187,9 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
     let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
     Ok(Reply::json_lines(move |out| {
         let mut lines = ProgressWriter { out, error: None };
-        let (platform, credentials) = (platform.as_ref(), credentials.as_ref());
-        let request = PullRequest::new(&reference, &disconnected);
-        let request = PullRequest { platform, credentials, verify_stored, ..request };
-        match api.engine.images().pull(&request, &mut |event| lines.event(event)) {
+        let (images, source) = (api.engine.images(), (&reference, platform.as_ref()));
+        let on_event = &mut |event| lines.event(event);
+        match images.pull(source, credentials.as_ref(), verify_stored, &disconnected, on_event) {
             Ok(()) => {
                 let tagged = reference.clone().with_default_tag();
                 api.engine.events().publish([event("pull", &tagged, &reference.familiar_name())]);

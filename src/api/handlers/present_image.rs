@@ -12,9 +12,8 @@ use crate::api::request::ApiRequest;
 use crate::api::{Api, convert};
 use crate::base::sync::Mutex;
 use crate::daemon::engine::Engine;
-use crate::logic::images::pulled as pulled_tags;
 use crate::logic::images::tags::{self as loaded_tags, Choice};
-use crate::logic::images::{ImageCopy, Survey, copies};
+use crate::logic::images::{ImageCopy, Survey, copies, pulled as pulled_tags};
 use crate::logic::manager::io::View;
 use crate::model::engine::task::{Platform, TaskSpec};
 use crate::model::host_error::{ErrorKind, HostError};
@@ -72,10 +71,20 @@ pub(super) fn resolve(
     let survey =
         api.last_survey.get(request.query.text("deploy"), || engine.peers().survey_images(view));
     let survey = with_tag_time(engine, view, &tag, survey);
+    let credentials =
+        registry_auth::from_header(request)?.or_else(|| registry_auth::stored(engine, &tag));
+    let ask = |reference: &Reference| {
+        (policy == Policy::Missing)
+            .then(|| engine.images().distribution(reference, credentials.as_ref()))
+    };
     let is_recorded = service.is_none() && requested.digest().is_some();
-    let is_absent = is_recorded && copies(view, &survey, &requested).is_empty();
+    if is_recorded && copies(view, &survey, &requested).is_empty() {
+        let (digest, platforms) = replacement(engine, view, &survey, &requested, &|| ask(&tag))?;
+        pin(template, tag.with_digest(digest).to_string(), platforms);
+        return Ok(None);
+    }
     let current = current_image(service).filter(|it| *it == requested);
-    let current = current.or_else(|| (is_recorded && !is_absent).then(|| requested.clone()));
+    let current = current.or_else(|| is_recorded.then(|| requested.clone()));
     let mut pulled = pulled_tags::candidates(view, &survey, &tag, requested.digest());
     let keeps_own_copies = current.as_ref().is_some_and(|it| it.digest().is_none())
         && pulled.newest.is_none_or(|it| {
@@ -104,15 +113,8 @@ pub(super) fn resolve(
         }
         Choice::Pin(_) | Choice::Refuse(_) | Choice::None => {}
     }
-    let credentials =
-        registry_auth::from_header(request)?.or_else(|| registry_auth::stored(engine, &tag));
-    let ask = |reference: &Reference| {
-        (policy == Policy::Missing)
-            .then(|| engine.images().distribution(reference, credentials.as_ref()))
-    };
-    // As on one host, a removed image is pulled again. Other copies of its tag may be older.
-    let confirmed = (is_absent || !pulled.ambiguous.is_empty()).then(|| ask(&tag)?.ok()).flatten();
-    let chosen = match confirmed.filter(|it| is_absent || pulled.ambiguous.contains(&it.digest)) {
+    let confirmed = (!pulled.ambiguous.is_empty()).then(|| ask(&tag)?.ok()).flatten();
+    let chosen = match confirmed.filter(|it| pulled.ambiguous.contains(&it.digest)) {
         Some(found) => Some((found.digest, platforms(found))),
         None => pulled.newest.and_then(|copy| {
             let digest = copy.image.digest;
@@ -127,6 +129,37 @@ pub(super) fn resolve(
     let Some((digest, platforms)) = chosen else { return Ok(warning) };
     pin(template, image(digest).to_string(), platforms);
     Ok(None)
+}
+
+/// The image for a removed service whose `last` one no node has. As on one host, that is this node's
+/// loaded image or the registry's. Other copies of the tag may be older than the service's data.
+fn replacement(
+    engine: &dyn Engine,
+    view: &View,
+    survey: &Survey,
+    last: &Reference,
+    ask: &dyn Fn() -> Option<Result<Distribution, HostError>>,
+) -> Result<(Digest, Vec<Platform>), ApiError> {
+    let tag = last.clone().without_digest();
+    let own = copies(view, survey, &tag).into_iter().find(|it| view.node == Some(it.node.id));
+    let response = if own.is_some_and(|it| it.image.loaded) { None } else { ask() };
+    let (cause, remedy) = match (response, own) {
+        (Some(Ok(found)), _) => return Ok((found.digest, platforms(found))),
+        (None, Some(copy)) => {
+            let known = known_platforms(engine, view, &tag, copy.image.digest);
+            return Ok((copy.image.digest, known.unwrap_or_else(|| platforms_of_copy(&copy))));
+        }
+        (Some(Err(error)), Some(_)) => {
+            (error.message, "try later, or accept this node's copy with '--pull never'")
+        }
+        (Some(Err(error)), None) => (error.message, "try later, or build or load it on this node"),
+        (None, None) => {
+            ("this node has no other".to_owned(), "pull, build or load it on this node")
+        }
+    };
+    Err(ApiError::not_found(format!(
+        "no node has {last}, which the service last ran ({cause}): {remedy}"
+    )))
 }
 
 /// Dates this node's image at the time at which the user gave it the tag.

@@ -16,9 +16,11 @@ use crate::model::image::platform::Platform;
 use crate::model::image::record::ImageRecord;
 use crate::model::image::reference::Reference;
 use crate::model::image::report::{
-    BuildStep, Distribution, ImageVariant, LoadedName, PruneReport, PullEvent, Removed,
+    BuildStep, Distribution, LoadedName, PruneReport, PullEvent, Removed,
 };
+use crate::model::image::variant::ImageVariant;
 use std::io::{self, Read, Write};
+use std::sync::atomic::AtomicBool;
 
 type Result<T> = std::result::Result<T, HostError>;
 type WriteArchive = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
@@ -111,14 +113,19 @@ impl<'a> Images<'a> {
 
     pub(crate) fn pull(
         self,
-        request: &PullRequest<'_>,
+        (reference, platform): (&Reference, Option<&Platform>),
+        credentials: Option<&Credentials>,
+        verify_stored: bool,
+        cancelled: &AtomicBool,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<()> {
+        let request = PullRequest::new(reference, cancelled);
+        let request = &PullRequest { platform, credentials, verify_stored, ..request };
         self.store.collect_if_needed();
         self.store.pull_for_user(request, progress)?;
         self.store.collect_if_needed();
         // A pull by digest precedes an update, which ends with `follow_pin`.
-        if request.reference.digest().is_none() {
+        if reference.digest().is_none() {
             self.store.collect_superseded();
         }
         Ok(())

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::model::image::report::ImageVariant;
 use super::auth::Credentials;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
@@ -11,6 +10,7 @@ use super::store::ImageStore;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 use crate::model::image::report::Distribution;
+use crate::model::image::variant::ImageVariant;
 
 /// Timeout for each step of resolving a reference.
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,16 +31,18 @@ impl ImageStore {
             let fetched = session.manifest(&reference)?;
             let what = format!("manifest of {reference}");
             let variant = |platform, manifest| ImageVariant { platform, manifest };
-            let variants: Vec<_> = match manifest::read_document(&fetched.bytes, &what, self.inner.limits())? {
-                Document::Index(index) => {
-                    index.into_iter().filter_map(|it| Some(variant(it.platform?, it.digest))).collect()
-                }
-                Document::Image(image) => {
-                    let bytes = session.document(&image.config)?;
-                    let platform = manifest::read_configuration(&bytes, &what)?.platform;
-                    vec![variant(platform, fetched.digest)]
-                }
-            };
+            let variants: Vec<_> =
+                match manifest::read_document(&fetched.bytes, &what, self.inner.limits())? {
+                    Document::Index(index) => index
+                        .into_iter()
+                        .filter_map(|it| Some(variant(it.platform?, it.digest)))
+                        .collect(),
+                    Document::Image(image) => {
+                        let bytes = session.document(&image.config)?;
+                        let platform = manifest::read_configuration(&bytes, &what)?.platform;
+                        vec![variant(platform, fetched.digest)]
+                    }
+                };
             Ok(Distribution {
                 media_type: fetched.media_type,
                 digest: fetched.digest,
@@ -141,7 +143,9 @@ impl ImageStore {
     pub(crate) fn stored_variants(&self, root: Digest) -> Vec<ImageVariant> {
         let state = self.inner.state.lock();
         let stored = state.roots.by_digest.get(&root).into_iter().flat_map(|it| it.variants.iter());
-        stored.map(|it| ImageVariant { platform: it.platform.clone(), manifest: it.manifest }).collect()
+        stored
+            .map(|it| ImageVariant { platform: it.platform.clone(), manifest: it.manifest })
+            .collect()
     }
 
     /// The daemon's registry settings.

@@ -74,6 +74,44 @@ fn no_node_brings_back_an_older_image() {
 }
 
 #[test]
+fn a_loaded_image_that_is_gone_is_not_replaced_by_another_nodes() {
+    let (cluster, _registry) = start(1);
+    let project = project(
+        &cluster,
+        "\n  web: {<<: *box, image: '~/app:1', deploy: {placement: {constraints: [node.role==manager]}}}",
+    );
+    let name = format!("{REGISTRY}/app:1");
+    let load = |n: usize, seed| {
+        let archive = noise_archive(project.node, &name, seed, 8);
+        cluster.nodes[n].ok(&["image", "load", "-qi", &archive]);
+    };
+    let image = || {
+        project.node.api("/services/app_web")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+            .take()
+    };
+    load(0, 2);
+    project.ok("up -d");
+    let first = image();
+    project.ok("down --rmi all");
+    load(1, 1);
+    assert_reports(&project, 1, "up -d", "build or load it on this node");
+    load(0, 3);
+    project.ok("up -d --pull always");
+    assert_ne!(image(), first);
+}
+
+#[test]
+fn removing_one_services_volumes_keeps_the_record_of_the_others() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  db: {image: ~/db, volumes: [/data]}\n  cache: *box");
+    release(&project, "db", 1, "");
+    for line in ["up -d", "down", "down -v cache"] {
+        project.ok(line);
+    }
+    assert_eq!(project.node.api("/skep/removed-services?project=app").as_array().unwrap().len(), 2);
+}
+
+#[test]
 fn each_node_removes_the_images_that_updates_have_replaced() {
     let (cluster, _registry) = start(1);
     let project = project(&cluster, "\n  web: {image: ~/web, volumes: ['./data:/data']}");

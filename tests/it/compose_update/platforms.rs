@@ -130,6 +130,11 @@ fn platform_selects_a_manifest_which_updates_follow() {
     assert_eq!(version(&project, "web"), "2 narrow");
     project.write(&file(NATIVE));
     project.ok("up -d");
+    let image = format!("{REGISTRY}/web");
+    project.node.ok(&["create", &format!("--platform=linux/{NARROW}"), "--name=other", &image]);
+    let other = project.node.api("/services/run-other_container")["Spec"]["TaskTemplate"].take();
+    project.node.ok(&["tag", other["ContainerSpec"]["Image"].as_str().unwrap(), &image]);
+    assert_up_changes_nothing(&project, "up -d");
     assert_eq!(version(&project, "web"), "2");
 }
 

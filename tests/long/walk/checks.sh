@@ -48,7 +48,7 @@ is_all_well() {
   if [ -n "$failed_update_at" ] && ((SECONDS < failed_update_at + 900)); then
     problems=$(grep -v 'update failed' <<<"$problems") || :
   fi
-  [ -z "$problems" ]
+  [ -z "$problems" ] && { [ -n "$failed_update_at" ] || user 'skep check --cluster --strict'; }
 }
 
 check_strict() {
@@ -59,10 +59,16 @@ check_strict() {
   WAIT_SECONDS=120 POLL_SECONDS=2 poll is_all_well || die "all is well, but the strict check reports: $problems"
 }
 
-check_outage_is_reported() {
+check_interruption_is_reported() {
+  [[ $(api_of "$home" /services) = *skep.update.previous-image* ]] || return 0
+  ! user 'skep check --cluster --strict' || die "the strict check passes after an interrupted update"
+  WAIT_SECONDS=120 POLL_SECONDS=2 poll reports_unfinished || die "the strict check reports no unfinished update: $problems"
+}
+
+# A task that the power cut has restarted hides this for a minute.
+reports_unfinished() {
   find_problems
-  grep -qvE 'update failed|^$' <<<"$problems" || WAIT_SECONDS=30 poll fetch 8081 state ||
-    die "the database is down, but the strict check reports nothing"
+  [[ $problems = *'update unfinished'* ]]
 }
 
 check_all() {

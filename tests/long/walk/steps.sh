@@ -94,9 +94,14 @@ step_power_cut() {
   boot "$first" $((3 - first))
 }
 
-# The next night's update, and the first choice that it prints.
+# The next night's update. It may ask for a choice only if the new image may have run on the data.
 complete_update() {
-  user "$nightly" || chore "$(grep -m 1 '^  skep compose .* --retry' <<<"$output") --monitor 2"
+  local is_stopped
+  is_stopped=$(api_of "$home" /services/shop_db | jq '.Spec.Stopped')
+  if ! user "$nightly"; then
+    [ "$is_stopped" != true ] || die "the update has not repaired the interrupted one: $output"
+    chore "$(grep -m 1 '^  skep compose .* --retry' <<<"$output") --monitor 2"
+  fi
   serving=$published
 }
 
@@ -111,7 +116,7 @@ step_power_cut_in_update() {
   user "timeout --signal KILL $((1 + RANDOM % 8)) $nightly" || :
   board_off 1 2
   boot 1 2
-  check_outage_is_reported
+  check_interruption_is_reported
   complete_update
 }
 
@@ -125,7 +130,8 @@ step_takeover() {
   WAIT_SECONDS=60 wait_for "the takeover" user 'skep takeover --force'
   grep -q 'lost' <<<"$output" || die "the takeover has announced no loss: $output"
   cat "$acknowledged.kept" >"$acknowledged"
-  chore 'skep compose checkout --force shop; skep compose up -d; echo mine >notes.txt; sync -f .'
+  chore 'skep compose checkout --force shop; skep compose up -d; sync -f .'
+  [ -n "${folders[home]:-}" ] || chore 'echo mine >notes.txt; sync -f .'
   folders[home]=$home
   boot "$dead"
 }

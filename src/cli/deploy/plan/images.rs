@@ -60,9 +60,10 @@ impl<'a> Images<'a> {
         }
         let skipped = images::pin(ctx, &mut spec.task_template, false, auth)?;
         let name = image_of(spec).to_owned();
-        let previous = previous.filter(|it| !desired.is_built && image_of(it).contains('@'));
+        let previous = previous.filter(|it| !desired.is_skipped && image_of(it).contains('@'));
         let (is_deployed, current) = (current.is_some(), current.or(previous));
-        let current = current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
+        let current =
+            current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
         let is_required = is_compose && !desired.is_built && !desired.is_skipped;
         let required = if is_required { "&requireImage=1" } else { "" };
         if policy != ResolveImage::Always {
@@ -97,7 +98,10 @@ impl<'a> Images<'a> {
         // This node's copy of the tag may be older than the image of a removed service.
         if let Some(current) = current.filter(|_| lookup != Lookup::Done && !is_deployed) {
             images::copy_pin(&mut spec.task_template, &current.task_template);
-            return check(spec, "");
+            return check(
+                spec,
+                &format!("{}&presentImage=missing&deploy={}", skipped.parameter('?'), self.id),
+            );
         }
         let required = if lookup == Lookup::Done { "" } else { required };
         let cause = if is_required && lookup == Lookup::Failed { "&registryFailed=1" } else { "" };
@@ -126,8 +130,6 @@ impl<'a> Images<'a> {
         Ok(lookup)
     }
 }
-
-
 
 /// Replaces the ID of one of this node's images by a name, which other nodes need to fetch it.
 fn resolve_id(client: &Client, image: &mut String) -> Result<(), CliError> {

@@ -1,4 +1,4 @@
-//! Applies `logic::images::platforms` to the spec of a Compose service.
+//! Applies `model::image::variant` to the spec of a Compose service.
 //!
 //! Nothing is checked for an image that neither the manager nor the registry can describe.
 
@@ -10,7 +10,6 @@ use crate::cli::error::CliError;
 use crate::cli::images::copy_pin;
 use crate::cli::tasks::ObservedTask;
 use crate::compose::stack::{ARCHITECTURE_CONSTRAINT, ResolveImage, Service as Wanted};
-use crate::logic::images::platforms::{Need, select};
 use crate::model::engine::image::ImageVariants;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::ServiceSpec;
@@ -18,7 +17,7 @@ use crate::model::engine::task::Platform as PlacementPlatform;
 use crate::model::image::digest::Digest;
 use crate::model::image::platform::Platform;
 use crate::model::image::reference::strip_digest;
-use crate::model::image::report::ImageVariant;
+use crate::model::image::variant::{ImageVariant, Need, select};
 use crate::model::local_data::LABEL_IMAGE;
 
 /// The manifests that a service's nodes run. Empty if they are not known.
@@ -35,7 +34,10 @@ impl Image {
         let path = format!("/skep/image-variants?image={}", encode(name));
         let ImageVariants { digest, manifests } = client.get(&path).ok()?;
         let variants = Vec::from_iter(manifests.iter().filter_map(|it| {
-            Some(ImageVariant { platform: Platform::parse(&it.platform)?, manifest: it.digest.parse().ok()? })
+            Some(ImageVariant {
+                platform: Platform::parse(&it.platform)?,
+                manifest: it.digest.parse().ok()?,
+            })
         }));
         let name = format!("{}@{digest}", strip_digest(name));
         (!variants.is_empty()).then_some(Self { name, variants })
@@ -46,10 +48,18 @@ impl Image {
     }
 
     /// Pins `spec` to this image, or to one of its manifests.
-    fn apply(&self, spec: &mut ServiceSpec, hosts: &[Platform], need: Need<'_>) -> Result<Manifests, CliError> {
+    fn apply(
+        &self,
+        spec: &mut ServiceSpec,
+        hosts: &[Platform],
+        need: Need<'_>,
+    ) -> Result<Manifests, CliError> {
         let selection = select(&self.variants, hosts, need).map_err(|it| self.lacks(&it, need))?;
         let (name, variants) = match selection.pin {
-            Some(pin) => (format!("{}@{}", strip_digest(&self.name), pin.manifest), std::slice::from_ref(pin)),
+            Some(pin) => (
+                format!("{}@{}", strip_digest(&self.name), pin.manifest),
+                std::slice::from_ref(pin),
+            ),
             None => (self.name.clone(), &self.variants[..]),
         };
         if image_of(spec) != name {
@@ -57,13 +67,15 @@ impl Image {
             let placement = |ImageVariant { platform, .. }: &ImageVariant| {
                 PlacementPlatform::for_placement(platform.os.clone(), platform.architecture.clone())
             };
-            spec.task_template.placement.get_or_insert_default().platforms = variants.iter().map(placement).collect();
+            spec.task_template.placement.get_or_insert_default().platforms =
+                variants.iter().map(placement).collect();
         }
         Ok(selection.manifests)
     }
 
     fn lacks(&self, needed: &Platform, need: Need<'_>) -> CliError {
-        let offered = Vec::from_iter(self.variants.iter().map(|it| it.platform.to_string())).join(", ");
+        let offered =
+            Vec::from_iter(self.variants.iter().map(|it| it.platform.to_string())).join(", ");
         let (subject, remedy) = match need {
             Need::Any => ("the node needs", "use another tag, or build the image"),
             Need::Platform(_) => ("the service asks for", "use another tag or platform"),
@@ -73,41 +85,52 @@ impl Image {
             ),
         };
         let name = strip_digest(&self.name);
-        let message = format!("image {name} is only for {offered}, but {subject} {needed}: {remedy}");
+        let message =
+            format!("image {name} is only for {offered}, but {subject} {needed}: {remedy}");
         CliError::Daemon { status: 409, message, code: <_>::default() }
     }
 }
 
-/// The platforms of those `nodes` that have the service's tasks, or else of all of them.
-pub(crate) fn hosts<'a>(
-    nodes: impl Iterator<Item = &'a Node> + Clone,
-    tasks: &[ObservedTask],
-    service: &str,
-) -> Vec<Platform> {
+/// The IDs of the nodes that have the service's tasks, or had its last one.
+pub(crate) fn task_nodes<'a>(tasks: &'a [ObservedTask], service: &str) -> Vec<&'a String> {
     let own = || tasks.iter().filter(|it| it.service_id == service);
     let last = own().rfind(|it| it.status.container_status.is_some());
-    let has_task = |node: &&Node| own().filter(|it| !it.has_ended()).chain(last).any(|it| it.node_id == node.id);
-    let is_placed = nodes.clone().any(|it| has_task(&it));
-    let platforms = nodes.filter(|it| !is_placed || has_task(it)).map(|it| &it.description.platform);
-    platforms.filter_map(|it| Platform::parse(&it.architecture)).collect()
+    own().filter(|it| !it.has_ended()).chain(last).map(|it| &it.node_id).collect()
+}
+
+/// The platforms of those `nodes` whose IDs are in `used`, or else of all of them.
+pub(crate) fn hosts<'a>(
+    nodes: impl Iterator<Item = &'a Node> + Clone,
+    used: &[&String],
+) -> Vec<Platform> {
+    let is_placed = nodes.clone().any(|it| used.contains(&&it.id));
+    let nodes = nodes.filter(|it| !is_placed || used.contains(&&it.id));
+    nodes.filter_map(|it| Platform::parse(&it.description.platform.architecture)).collect()
 }
 
 /// Keeps the architecture of `previous`, and also its digest if the nodes would run the same manifests.
+/// `None` if the service may have a `platform`, and one of the images cannot be described.
 pub(crate) fn follow(
     client: &Client,
     spec: &mut ServiceSpec,
     previous: &ServiceSpec,
     hosts: &[Platform],
-) -> Result<Manifests, CliError> {
-    let Some(new) = Image::of(client, spec) else { return Ok(Manifests::new()) };
-    let Some(old) = Image::of(client, previous) else { return new.apply(spec, hosts, Need::Any) };
+) -> Result<Option<Manifests>, CliError> {
+    let (new, old) = match (Image::of(client, spec), Image::of(client, previous)) {
+        (Some(new), Some(old)) => (new, old),
+        _ if !architecture_constraints(spec).is_empty() => return Ok(None),
+        (Some(new), None) => return new.apply(spec, hosts, Need::Any).map(Some),
+        (None, _) => return Ok(Some(Manifests::new())),
+    };
     let manifests = new.apply(spec, hosts, Need::Like(&old.variants))?;
     let is_same_tag = strip_digest(&old.name) == strip_digest(&new.name)
         && spec.labels.get(LABEL_IMAGE) == previous.labels.get(LABEL_IMAGE);
-    if is_same_tag && select(&old.variants, hosts, Need::Any).is_ok_and(|it| it.manifests == manifests) {
+    if is_same_tag
+        && select(&old.variants, hosts, Need::Any).is_ok_and(|it| it.manifests == manifests)
+    {
         copy_pin(&mut spec.task_template, &previous.task_template);
     }
-    Ok(manifests)
+    Ok(Some(manifests))
 }
 
 /// `eligible` has the IDs of the nodes that satisfy the service's constraints.
@@ -121,20 +144,37 @@ pub(crate) fn choose_for_deploy(
 ) -> Result<Manifests, CliError> {
     let nodes = cluster.nodes.iter().filter(|it| eligible.contains(&it.id));
     // A changed `platform` is the user's request for another architecture.
-    if let Some(previous) = previous.filter(|it| architecture_constraints(it) == architecture_constraints(spec)) {
-        let id = cluster.service(&previous.name).map_or("", |it| &it.id);
-        let hosts = hosts(nodes.clone(), &cluster.tasks, id);
-        warnings.extend(desired.platform.as_ref().and_then(|it| unused_platform(client, previous, &hosts, it)));
+    if let Some(previous) =
+        previous.filter(|it| architecture_constraints(it) == architecture_constraints(spec))
+    {
+        let deployed = cluster.service(&previous.name);
+        let mut used = deployed.map(|it| task_nodes(&cluster.tasks, &it.id)).unwrap_or_default();
+        let claimed = cluster.volumes.iter().chain(&cluster.binds);
+        used.extend(
+            claimed.filter(|it| it.claimed_by.contains(&previous.name)).map(|it| &it.node_id),
+        );
+        let hosts = hosts(nodes.clone(), &used);
+        warnings.extend(
+            desired.platform.as_ref().and_then(|it| unused_platform(client, previous, &hosts, it)),
+        );
         if image_of(previous) == image_of(spec) {
             return Ok(Manifests::new());
         }
+        let has_new_name = previous.labels.get(LABEL_IMAGE) != spec.labels.get(LABEL_IMAGE);
+        let may_go_elsewhere = used.is_empty() && hosts.iter().any(|it| *it != hosts[0]);
         match follow(client, spec, previous, &hosts) {
-            // So is a tag that exists only for another one.
-            Err(_) if previous.labels.get(LABEL_IMAGE) != spec.labels.get(LABEL_IMAGE) => {}
-            result => return result,
+            Ok(Some(manifests)) => return Ok(manifests),
+            // A tag that exists only for another architecture is such a request too.
+            Err(_) if has_new_name || may_go_elsewhere => {}
+            Err(_) if is_selected_manifest(client, spec, previous) => {
+                copy_pin(&mut spec.task_template, &previous.task_template);
+                return Ok(Manifests::new());
+            }
+            Err(error) => return Err(error),
+            Ok(None) => {}
         }
     }
-    choose_new(client, spec, desired, &hosts(nodes, &[], ""))
+    choose_new(client, spec, desired, &hosts(nodes, &[]))
 }
 
 fn choose_new(
@@ -144,14 +184,16 @@ fn choose_new(
     hosts: &[Platform],
 ) -> Result<Manifests, CliError> {
     let listed = spec.task_template.placement.iter().flat_map(|it| &it.platforms);
-    let is_native = listed.clone().any(|it| hosts.iter().any(|host| host.architecture == it.architecture));
+    let is_native =
+        listed.clone().any(|it| hosts.iter().any(|host| host.architecture == it.architecture));
     if desired.platform.is_none() && is_native {
         return Ok(Manifests::new());
     }
     let Some(mut image) = Image::of(client, spec) else { return Ok(Manifests::new()) };
     let need = desired.platform.as_ref().map_or(Need::Any, Need::Platform);
     // A node's tag may name the manifest that another service has selected.
-    let may_ask = desired.resolve_image != Some(ResolveImage::Never) && !image_of(&desired.spec).contains('@');
+    let may_ask = desired.resolve_image != Some(ResolveImage::Never)
+        && !image_of(&desired.spec).contains('@');
     if let ([only], true) = (&image.variants[..], may_ask)
         && desired.platform.as_ref() != Some(&only.platform)
         && let Some(index) = Image::fetch(client, strip_digest(&image.name))
@@ -160,6 +202,17 @@ fn choose_new(
         image = index;
     }
     image.apply(spec, hosts, need)
+}
+
+/// Whether `spec` has a node's tag that names the manifest of another service's `platform`.
+fn is_selected_manifest(client: &Client, spec: &ServiceSpec, previous: &ServiceSpec) -> bool {
+    let is_listed_in = |name: &str| {
+        Image::fetch(client, name).is_some_and(|Image { variants, .. }| {
+            variants.len() > 1
+                && variants.iter().any(|it| image_of(spec).ends_with(&it.manifest.to_string()))
+        })
+    };
+    is_listed_in(image_of(previous)) || is_listed_in(strip_digest(image_of(spec)))
 }
 
 fn architecture_constraints(spec: &ServiceSpec) -> Vec<&String> {

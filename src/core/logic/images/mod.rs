@@ -3,13 +3,11 @@
 //!
 //! * [`tags`]: which loaded image a tag stands for.
 //! * [`pulled`]: which pulled image a tag stands for.
-//! * [`platforms`]: which manifests of an image a service runs.
 //! * [`turns`]: which node may fetch an image now, and from which nodes.
 //! * [`standby`]: which node gets a second copy.
 
 #[cfg(test)]
 mod fixture;
-pub mod platforms;
 pub mod pulled;
 pub mod standby;
 pub mod tags;

@@ -36,8 +36,9 @@ pub fn candidates<'a>(
     let mut all = copies(view, survey, tag);
     if current.is_some() {
         all.retain(|it| on_manager(it) && Some(it.image.digest) != current);
-    } else {
-        // A node does not move its tag to an image of the same age.
+    }
+    // A new or removed service follows the deployed ones, whose images may lack the tag.
+    if current.is_none_or(|digest| service_with(view, tag, digest).is_none()) {
         let pins = view.services.iter().filter_map(|service| pin_of(service, tag));
         all.extend(pins.flat_map(with_digest));
     }

@@ -8,3 +8,4 @@ pub mod record;
 pub mod reference;
 pub mod report;
 pub mod tag_record;
+pub mod variant;

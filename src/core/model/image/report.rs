@@ -2,6 +2,7 @@
 
 use super::digest::Digest;
 use super::platform::Platform;
+use super::variant::ImageVariant;
 use crate::model::engine::reflect::json_keys;
 
 /// One step of an image's build.
@@ -37,13 +38,6 @@ pub struct Distribution {
     pub platforms: Vec<Platform>,
     /// Empty if it is not known which manifests the image has.
     pub variants: Vec<ImageVariant>,
-}
-
-/// The manifest that an image has for one platform.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImageVariant {
-    pub platform: Platform,
-    pub manifest: Digest,
 }
 
 /// One line of Docker's progress stream.

@@ -80,6 +80,10 @@ impl Lookups {
         }))
     }
 
+    pub(super) fn mark_failed(&mut self, spec: &ServiceSpec) {
+        self.0.insert(strip_digest(image_of(spec)).to_owned(), None);
+    }
+
     pub(super) fn failed(&self) -> Vec<String> {
         self.0.iter().filter(|it| it.1.is_none()).map(|it| it.0.clone()).collect()
     }

@@ -183,12 +183,18 @@ impl Planner<'_> {
         let mut manifests = Manifests::new();
         if image_of(&new) != image_of(old) {
             let login = registry_auth::header_or_warn(ctx, image_of(old))?;
-            let hosts = variants::hosts(self.nodes.iter(), &self.tasks, &service.id);
+            let hosts =
+                variants::hosts(self.nodes.iter(), &variants::task_nodes(&self.tasks, &service.id));
             let client = ctx.client.with_registry_auth(login.as_deref());
-            manifests = variants::follow(&client, &mut new, old, &hosts).map_err(|error| {
+            let followed = variants::follow(&client, &mut new, old, &hosts).map_err(|error| {
                 let CliError::Daemon { message, .. } = error else { return error };
                 plain(format!("service {}: {message}\nNothing was updated.", old.name))
             })?;
+            let Some(found) = followed else {
+                self.lookups.mark_failed(old);
+                return Ok(Candidate::Unknown);
+            };
+            manifests = found;
         }
         let project = self.before.services.iter().map(|it| &it.spec);
         Ok(if image_of(&new) == image_of(old) {

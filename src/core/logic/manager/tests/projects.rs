@@ -30,7 +30,7 @@ impl Harness {
 
 #[test]
 fn a_removal_records_the_last_image_of_a_service_but_not_of_a_run() {
-    let mut harness = Harness::new();
+    let mut harness = Harness::at_newest_level();
     for (image, is_run, recorded) in
         [("db:1", false, "db:1"), ("db:2", true, "db:1"), ("db:3", false, "db:3")]
     {
@@ -42,7 +42,7 @@ fn a_removal_records_the_last_image_of_a_service_but_not_of_a_run() {
 
 #[test]
 fn a_record_beyond_the_limit_replaces_the_oldest() {
-    let mut harness = Harness::new();
+    let mut harness = Harness::at_newest_level();
     for number in (0..RECORDS_MAX).chain([0, RECORDS_MAX]) {
         harness.create_in_project(&format!("p{number}"), "db:1", false);
         harness.remove_only_service();

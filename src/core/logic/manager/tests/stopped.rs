@@ -6,7 +6,7 @@ use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::task::{Task, TaskState};
 
 impl Harness {
-    fn at_newest_level() -> Self {
+    pub(super) fn at_newest_level() -> Self {
         let mut harness = Self::new();
         harness.manager.config.feature_level = FEATURE_LEVEL;
         harness.send_command(Command::FinalizeUpgrade(FEATURE_LEVEL));

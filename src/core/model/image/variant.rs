@@ -4,10 +4,16 @@
 //! service would get another image. A service is still pinned to the index where possible, because
 //! a standby may have another architecture.
 
+use super::digest::Digest;
+use super::platform::Platform;
 use crate::base::collections::BTreeSet;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::report::ImageVariant;
+
+/// The manifest that an image has for one platform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageVariant {
+    pub platform: Platform,
+    pub manifest: Digest,
+}
 
 /// Which of the variants that a node can run it may use.
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +73,7 @@ pub fn select<'a>(
 }
 
 /// The variant that a node of this platform pulls.
-pub fn best<'a>(
+fn best<'a>(
     variants: impl Iterator<Item = &'a ImageVariant>,
     host: &Platform,
 ) -> Option<&'a ImageVariant> {
