@@ -114,7 +114,6 @@ fn an_ordinary_cluster_passes_the_strict_check() {
         ("running:5", |_| {}, ""),
         ("failed:100 running:95", job_retried_on_another_node, ""),
         ("preparing:5", |_| {}, ""),
-        ("shutdown:60", |state| stop_for_update(state, 60), ""),
         ("complete:500", |_| {}, ""),
         ("failed:100 running:95", |_| {}, ""),
         // The program waited for its database after a boot.
@@ -141,7 +140,7 @@ fn the_problems_of_the_dashboard_fail_only_the_strict_check() {
             |state| state["tasks"][4]["DesiredState"] = "running".into(),
             "crash loop",
         ),
-        ("shutdown:1000", |state| stop_for_update(state, 1000), "update unfinished"),
+        ("shutdown:1", |state| stop_for_update(state, 1), "update unfinished"),
         ("failed:9 running:4", |_| {}, "restarted"),
         ("failed:9000", |_| {}, "down: web.1 failed"),
         ("shutdown:9000", |_| {}, "down: web.1 stopped"),

@@ -29,6 +29,7 @@ fn a_failed_image_does_not_start_after_down() {
         project.ok("up -d");
         assert_eq!(version(&project, "web"), "1", "{lines:?}");
     }
+    project.write(&format!("\n  web: {{image: {REGISTRY}/web:latest}}"));
     project.node.ok(&["service", "rm", "app_web"]);
     assert_reports(&project, 0, "up -d --pull always", "the newer one has failed");
     assert_reports(&project, 0, UPDATE, "has failed before");
@@ -109,6 +110,23 @@ fn removing_one_services_volumes_keeps_the_record_of_the_others() {
         project.ok(line);
     }
     assert_eq!(project.node.api("/skep/removed-services?project=app").as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn the_last_image_of_a_removed_service_outlasts_its_tag() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web}");
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    let image = project.node.ok(&["image", "ls", "-q", &format!("{REGISTRY}/web")]);
+    project.ok("down");
+    let has_no_tasks = || project.node.api("/skep/tasks")["Tasks"].as_array().unwrap().is_empty();
+    project.node.wait("the container's removal", || has_no_tasks().then_some(()));
+    release(&project, "web", 2, "");
+    project.ok("pull");
+    // A prune asks the manager what the automatic removal does.
+    project.node.ok(&["image", "prune", "-f"]);
+    project.node.ok(&["image", "inspect", &image]);
 }
 
 #[test]

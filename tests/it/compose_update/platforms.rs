@@ -107,6 +107,10 @@ fn an_image_without_the_needed_platform_changes_nothing() {
     assert_refused("s390x");
     push_index(&project, &[(NARROW, "2 narrow")]);
     assert_refused(NARROW);
+    project.ok("down");
+    project.ok("pull");
+    assert_reports(&project, 0, "up -d", "keeps its last image");
+    assert_eq!(version(&project, "web"), "1");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Carries a service's image and the state of `compose update` through `compose up`, also after `down`.
 
 use super::images::Check;
-use super::variants::{self, Manifests};
+use super::variants::{self, Manifests, has_same_name};
 use crate::cli::client::Client;
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::spec::{image_of, key_of, stack_of};
@@ -10,13 +10,13 @@ use crate::cli::images::copy_pin;
 use crate::compose::stack::{ResolveImage, Service as Wanted};
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 use crate::model::image::reference::Reference;
-use crate::model::local_data::LABEL_IMAGE;
 use crate::model::update_labels::UpdateLabels;
 
 /// The deployed and the removed services of the project of `spec`, without one-off tasks.
 fn project<'a>(spec: &ServiceSpec, cluster: &'a Cluster) -> Vec<&'a ServiceSpec> {
     let all = cluster.services.iter().map(|it| &it.spec).chain(cluster.removed.iter().rev());
-    all.filter(|it| !it.kind().is_one_off() && stack_of(&it.labels) == stack_of(&spec.labels)).collect()
+    all.filter(|it| !it.kind().is_one_off() && stack_of(&it.labels) == stack_of(&spec.labels))
+        .collect()
 }
 
 /// The last spec of a Compose service with an image of the same repository. The job of `compose run`
@@ -31,11 +31,6 @@ pub(crate) fn previous<'a>(desired: &Wanted, cluster: &'a Cluster) -> Option<&'a
     });
     let own = project.iter().find(|it| key_of(it) == key_of(spec));
     own.or_else(|| project.iter().find(|it| has_same_name(it, spec))).copied()
-}
-
-/// Whether the files of both specs name the same image.
-fn has_same_name(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    one.labels.get(LABEL_IMAGE) == other.labels.get(LABEL_IMAGE)
 }
 
 /// Whether one of the services has failed with this image.
@@ -64,7 +59,14 @@ pub(crate) fn keep(
     let mut manifests = Manifests::new();
     if !desired.is_built && !desired.is_skipped {
         let nodes = (cluster, &pinned.nodes[..]);
-        manifests = variants::choose_for_deploy(client, &mut spec, desired, previous, nodes, &mut warnings)?;
+        manifests = variants::choose_for_deploy(
+            client,
+            &mut spec,
+            desired,
+            previous,
+            nodes,
+            &mut warnings,
+        )?;
     }
     if let Some(previous) = previous.filter(|it| has_same_name(it, &spec)) {
         if image_of(previous) != image_of(&spec)

@@ -16,7 +16,7 @@ use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::task::Platform as PlacementPlatform;
 use crate::model::image::digest::Digest;
 use crate::model::image::platform::Platform;
-use crate::model::image::reference::strip_digest;
+use crate::model::image::reference::{Reference, strip_digest};
 use crate::model::image::variant::{ImageVariant, Need, select};
 use crate::model::local_data::LABEL_IMAGE;
 
@@ -123,8 +123,8 @@ pub(crate) fn follow(
         (None, _) => return Ok(Some(Manifests::new())),
     };
     let manifests = new.apply(spec, hosts, Need::Like(&old.variants))?;
-    let is_same_tag = strip_digest(&old.name) == strip_digest(&new.name)
-        && spec.labels.get(LABEL_IMAGE) == previous.labels.get(LABEL_IMAGE);
+    let is_same_tag =
+        strip_digest(&old.name) == strip_digest(&new.name) && has_same_name(spec, previous);
     if is_same_tag
         && select(&old.variants, hosts, Need::Any).is_ok_and(|it| it.manifests == manifests)
     {
@@ -160,13 +160,19 @@ pub(crate) fn choose_for_deploy(
         if image_of(previous) == image_of(spec) {
             return Ok(Manifests::new());
         }
-        let has_new_name = previous.labels.get(LABEL_IMAGE) != spec.labels.get(LABEL_IMAGE);
+        let has_new_name = !has_same_name(spec, previous);
         let may_go_elsewhere = used.is_empty() && hosts.iter().any(|it| *it != hosts[0]);
         match follow(client, spec, previous, &hosts) {
             Ok(Some(manifests)) => return Ok(manifests),
             // A tag that exists only for another architecture is such a request too.
             Err(_) if has_new_name || may_go_elsewhere => {}
             Err(_) if is_selected_manifest(client, spec, previous) => {
+                copy_pin(&mut spec.task_template, &previous.task_template);
+                return Ok(Manifests::new());
+            }
+            // A refusal would leave the application down.
+            Err(CliError::Daemon { message, .. }) if deployed.is_none() => {
+                warnings.push(format!("service {} keeps its last image: {message}", spec.name));
                 copy_pin(&mut spec.task_template, &previous.task_template);
                 return Ok(Manifests::new());
             }
@@ -236,4 +242,12 @@ fn unused_platform(
          deploy it once with 'platform: {other}', and then with {wanted} again",
         spec.name
     ))
+}
+
+/// Whether the files of both specs name the same image, as `app` and `app:latest` do.
+pub(super) fn has_same_name(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let name = |spec: &ServiceSpec| {
+        Reference::parse(spec.labels.get(LABEL_IMAGE)?).ok().map(Reference::with_default_tag)
+    };
+    name(one) == name(other)
 }

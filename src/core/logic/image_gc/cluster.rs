@@ -7,9 +7,11 @@ use crate::model::image::collection::{ImageNames, ImageUses};
 use crate::model::image::digest::Digest;
 use crate::model::image::inventory::{HeldImage, Inventory};
 use crate::model::image::reference::Reference;
+use crate::model::project_record::{ProjectRecord, RemovedService};
 use crate::model::update_labels::PREVIOUS_IMAGE;
 
-/// The IDs of the `images` that the current or previous spec of a service refers to.
+/// The IDs of the `images` that the current or previous spec of a service refers to, and of
+/// those without a tag that a removed service needs. With a tag, only disk pressure removes them.
 #[must_use]
 pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
     let (mut digests, mut tags) = (BTreeSet::new(), BTreeSet::new());
@@ -26,8 +28,19 @@ pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
             };
         }
     }
+    let mut recorded = BTreeSet::new();
+    for record in view.projects.iter().flat_map(|it| ProjectRecord::decode(&it.payload)) {
+        let is_removed = |old: &&RemovedService| {
+            view.services.iter().all(|it| it.spec.name.as_str() != old.name)
+        };
+        for old in record.removed.iter().filter(is_removed) {
+            let names = old.labels.get(PREVIOUS_IMAGE).into_iter().chain([&old.image]);
+            recorded.extend(names.filter_map(|it| Reference::parse(it).ok()?.digest()));
+        }
+    }
     let is_referenced = |image: &&ImageNames| {
         digests.contains(&image.id)
+            || (image.tags.is_empty() && !image.roots.is_disjoint(&recorded))
             || !image.roots.is_disjoint(&digests)
             || !image.tags.is_disjoint(&tags)
     };

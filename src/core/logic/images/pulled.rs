@@ -106,8 +106,8 @@ mod tests {
             (vec![(2, pulled(4))], None, Some(5), "- [4]"),
         ] {
             let (mut view, digest) = (view(&["amd64"; 4]), |version| Digest([version; 32]));
-            if let Some(version) = deployed {
-                add_service(&mut view, 1, &format!("app:1@{}", digest(version)), &[3]);
+            for (id, version) in (1..).zip(deployed.into_iter().chain(current)) {
+                add_service(&mut view, id, &format!("app:1@{}", digest(version)), &[3]);
             }
             let (survey, tag) = (survey(&view, &held), Reference::parse("app:1").unwrap());
             let found = candidates(&view, &survey, &tag, current.map(digest));
@@ -117,5 +117,16 @@ mod tests {
                 format!("{newest}{} {ambiguous:?}", if found.needs_proof { "?" } else { "" });
             assert_eq!(text, expected, "{held:?} from {current:?}");
         }
+    }
+
+    #[test]
+    fn a_removed_service_follows_a_deployed_one_only_to_a_newer_image() {
+        let (mut view, tag) = (view(&["amd64"; 4]), Reference::parse("app:1").unwrap());
+        add_service(&mut view, 1, &format!("app:1@{}", Digest([6; 32])), &[3]);
+        let held =
+            [5, 6, 7].map(|it| (3, HeldImage { loaded: false, tags: Vec::new(), ..image(it) }));
+        let survey = survey(&view, &held);
+        let newest = |last| candidates(&view, &survey, &tag, Some(Digest([last; 32]))).newest;
+        assert_eq!([5, 7].map(|last| newest(last).map(|it| it.image.digest.0[0])), [Some(6), None]);
     }
 }
