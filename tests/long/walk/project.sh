@@ -20,7 +20,7 @@ folders=([1]=1)
 start_router() {
   local dir=$swarm_dir/registry
   on_switch ip link set lo up
-  on_switch dnsmasq --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --user=root --pid-file="$swarm_dir/dnsmasq.pid"
+  nsenter "--net=/run/netns/${swarm_ns}b" dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ 2>/dev/null &
   mkdir -p "$dir" "/etc/skep/certs.d/$registry"
   openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=registry \
     -addext "subjectAltName=IP:${registry%:*}" -keyout "$dir/key" -out "/etc/skep/certs.d/$registry/ca.crt" 2>/dev/null
@@ -105,11 +105,4 @@ start_client() {
       sleep 0.2
     done
   ) &
-  client=$!
-}
-
-stop_services() {
-  [ -z "${client:-}" ] || kill "$client"
-  pkill --pidfile "$swarm_dir/dnsmasq.pid" || :
-  registry_stop "$swarm_dir/registry"
 }
