@@ -30,7 +30,8 @@ pub(crate) fn decompress<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn R
     }
     let is_gzip = magic.starts_with(b"\x1f\x8b");
     // A zstd stream may begin with a skippable frame.
-    let is_zstd = matches!(magic[..], [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]);
+    let is_zstd =
+        matches!(magic[..], [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]);
     let rewound = Cursor::new(magic).chain(stream);
     if is_gzip {
         let buffered = BufReader::with_capacity(BUFFER_BYTES, rewound);
@@ -133,7 +134,10 @@ mod tests {
         zstd_safe::compress(&mut compressed, &text, 3).unwrap();
         assert_eq!(read(&compressed).unwrap(), text);
         assert_eq!(read(&compressed.repeat(3)).unwrap(), text.repeat(3), "concatenated frames");
-        assert_eq!(read(&[b"\x53\x2a\x4d\x18\x02\0\0\0ab", &compressed[..]].concat()).unwrap(), text);
+        assert_eq!(
+            read(&[b"\x53\x2a\x4d\x18\x02\0\0\0ab", &compressed[..]].concat()).unwrap(),
+            text
+        );
         assert!(
             read(&compressed[..compressed.len() - 1]).is_err(),
             "a truncated zstd stream is an error"

@@ -72,7 +72,8 @@ pub(crate) fn observe(mut tasks: Vec<Task>, nodes: &[Node]) -> Vec<ObservedTask>
     };
     let observe = |task: &Task| {
         let mut observed = ObservedTask::new(task.clone(), down(task));
-        observed.is_node_absent = nodes.iter().any(|it| it.id == task.node_id && it.status.state != NodeState::Ready);
+        observed.is_node_absent =
+            nodes.iter().any(|it| it.id == task.node_id && it.status.state != NodeState::Ready);
         if let Some(node) = down(task).filter(|_| observed.verdict == Verdict::Lost)
             && task.slot > 0
             && task.desired_state == TaskState::Running

@@ -11,7 +11,6 @@ use crate::model::engine::standby::StandbyRequest;
 use crate::model::image::platform::Platform;
 pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 
-
 /// Starts a network mode that names a container outside the file. A deploy resolves it to a service.
 pub(crate) const CONTAINER_PREFIX: &str = "container:";
 

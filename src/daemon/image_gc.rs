@@ -11,8 +11,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::host::images::Trigger;
-use crate::model::image::collection::ImageNames;
 use super::engine::membership::Membership;
 use super::handle::{Handle, Shared, SwarmState};
 use super::host::Host;
@@ -20,10 +18,10 @@ use super::storage::records;
 use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::sync::Mutex;
-use crate::host::images::{ErrorKind, InUse, Removed};
+use crate::host::images::{ErrorKind, InUse, Removed, Trigger};
 use crate::logic::image_gc::{self, Kept, Plan, Situation, TaskUse};
 use crate::model::event::{Event, Kind, Scope};
-use crate::model::image::collection::{ImageUses, LocalImage};
+use crate::model::image::collection::{ImageNames, ImageUses, LocalImage};
 use crate::model::image::digest::Digest;
 
 /// An unchanged warning is logged at most this often, since a task retries its pull.
@@ -48,7 +46,9 @@ pub(super) fn install(host: &Arc<Host>, shared: &Arc<Shared>) {
         let (Some(host), Some(shared)) = (weak_host.upgrade(), shared.upgrade()) else { return };
         let collection = Collection { host: &host, handle: &Handle::new(shared) };
         let result = match trigger {
-            Trigger::Space(blocked_write) => collection.free_space(blocked_write, &mut last_warning.lock()),
+            Trigger::Space(blocked_write) => {
+                collection.free_space(blocked_write, &mut last_warning.lock())
+            }
             Trigger::NewImage => collection.remove_superseded(),
         };
         if let Err(error) = result {
@@ -65,7 +65,10 @@ impl Collection<'_> {
         let find = || -> Result<Vec<ImageNames>> {
             let task_uses = image_gc::task_uses(&records::task_images(&self.host.data)?);
             let images = self.host.images.local_images();
-            Ok(image_gc::superseded(&images, &task_uses).into_iter().map(|it| it.names.clone()).collect())
+            Ok(image_gc::superseded(&images, &task_uses)
+                .into_iter()
+                .map(|it| it.names.clone())
+                .collect())
         };
         let candidates = find()?;
         let rpc = self.handle.rpc().ok().filter(|_| !candidates.is_empty());

@@ -3,10 +3,9 @@
 //!
 //! `platform` becomes a constraint. A 64-bit node satisfies a 32-bit platform of its family.
 
-use crate::compose::stack::ARCHITECTURE_CONSTRAINT;
 use super::field::Field;
 use crate::base::units::NANO_CPUS;
-use crate::compose::stack::Defaults;
+use crate::compose::stack::{ARCHITECTURE_CONSTRAINT, Defaults};
 use crate::model::engine::Empty;
 use crate::model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateConfig};
 use crate::model::engine::task::{
@@ -193,6 +192,8 @@ pub(super) fn placement(service: &Field<'_>) -> Placement {
         Some("386") => vec!["!=arm".to_owned(), "!=arm64".to_owned()],
         other => Vec::from_iter(other.map(|it| format!("=={it}"))),
     };
-    placement.constraints.extend(conditions.iter().map(|it| format!("{ARCHITECTURE_CONSTRAINT}{it}")));
+    placement
+        .constraints
+        .extend(conditions.iter().map(|it| format!("{ARCHITECTURE_CONSTRAINT}{it}")));
     placement
 }

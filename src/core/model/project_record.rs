@@ -8,9 +8,8 @@ use super::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use super::encoding::wire::{self, Kind, WireError};
 use super::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
 use super::resource::PAYLOAD_BYTES_MAX;
-use super::service::{Mount, MountKind, Placement, ServiceSpec};
+use super::service::{Labels, Mount, MountKind, Placement, ServiceSpec};
 use super::update_labels;
-use super::service::Labels;
 
 /// The kind of the store resources. Their name is the project's.
 pub const RESOURCE_KIND: &str = "project";

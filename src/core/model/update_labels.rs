@@ -2,10 +2,10 @@
 //!
 //! A write that changes only these labels runs no job again, and keeps the rollback target.
 
-use super::image::digest::Digest;
-use crate::base::collections::BTreeSet;
 use super::engine::task::Platform;
+use super::image::digest::Digest;
 use super::service::Labels;
+use crate::base::collections::BTreeSet;
 
 /// The feature level from which the leader knows these labels.
 pub const LEVEL: u32 = 11;
@@ -72,7 +72,8 @@ impl UpdateLabels {
         let platforms = serde_json::to_string(&state.previous_platforms).ok();
         let points = state.restore_points.iter().map(|(id, time)| format!("{id}={time},"));
         let surplus = state.failed_manifests.len().saturating_sub(FAILED_MANIFESTS_MAX);
-        let manifests = Vec::from_iter(state.failed_manifests[surplus..].iter().map(Digest::to_string));
+        let manifests =
+            Vec::from_iter(state.failed_manifests[surplus..].iter().map(Digest::to_string));
         let has_manifests = state.failed_image.is_some() && !manifests.is_empty();
         for (key, value) in [
             (FAILED_MANIFESTS, has_manifests.then(|| manifests.join(","))),

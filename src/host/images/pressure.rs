@@ -71,7 +71,8 @@ impl ImageStore {
     /// Removes superseded images in the background.
     pub(crate) fn collect_superseded(&self) {
         let collect = Arc::clone(&self.inner.limits().collector.collect);
-        smol::unblock(move || collect.get().into_iter().for_each(|it| it(Trigger::NewImage))).detach();
+        smol::unblock(move || collect.get().into_iter().for_each(|it| it(Trigger::NewImage)))
+            .detach();
     }
 
     pub(crate) fn disk_space(&self) -> Result<DiskSpace> {
@@ -116,7 +117,8 @@ impl ImageStore {
         drop(state);
         let images = images.into_iter().map(|(local, image)| {
             let layers = image.layers.iter().map(|it| (it.diff_id, self.inner.layer_space(it)));
-            let used = self.inner.record_path(&local.names.id).metadata().and_then(|it| it.modified());
+            let used =
+                self.inner.record_path(&local.names.id).metadata().and_then(|it| it.modified());
             let idle = used.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
             LocalImage { layers: layers.collect(), idle, ..local }
         });

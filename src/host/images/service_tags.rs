@@ -33,7 +33,8 @@ impl ImageStore {
         if state.names.get(&tag).is_some_and(|old| !state.is_from_registry(*old)) {
             return Ok(());
         }
-        let id = state.find_root(&root, &self.inner.platform).filter(|it| state.is_from_registry(*it));
+        let id =
+            state.find_root(&root, &self.inner.platform).filter(|it| state.is_from_registry(*it));
         self.inner.set_pulled_tag(&mut state, tag, id.map(|id| (root, id)))
     }
 }

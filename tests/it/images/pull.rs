@@ -298,7 +298,13 @@ fn pull_selects_the_best_platform() {
     let pull_for = |platform: &str| {
         let platform = Platform::parse(platform).unwrap();
         store
-            .pull_for_user(&PullRequest { platform: Some(&platform), ..PullRequest::new(&reference, &AtomicBool::new(false)) }, &mut |_| {})
+            .pull_for_user(
+                &PullRequest {
+                    platform: Some(&platform),
+                    ..PullRequest::new(&reference, &AtomicBool::new(false))
+                },
+                &mut |_| {},
+            )
             .map_err(|e| e.to_string())?;
         let record = store.resolve(&name).map_err(|e| e.to_string())?;
         Ok::<_, String>(read_text(&store.layers(&record).unwrap()[0].join("which")))

@@ -159,8 +159,8 @@ fn cancelled_pull_stops() {
     let reference = Reference::parse(&format!("{}/a:1", slow.address)).unwrap();
     let cancelled = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let pulling =
-            scope.spawn(|| store.pull_for_user(&PullRequest::new(&reference, &cancelled), &mut |_| {}));
+        let pulling = scope
+            .spawn(|| store.pull_for_user(&PullRequest::new(&reference, &cancelled), &mut |_| {}));
         let started = wait_until(|| slow.requests().iter().any(|request| request.path == blob));
         cancelled.store(true, Ordering::SeqCst);
         let result = pulling.join().unwrap();

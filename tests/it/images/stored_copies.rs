@@ -88,7 +88,15 @@ fn pinned_task_uses_the_platform_of_the_node() {
     let pull_arm64 = || {
         let (platform, reference) = (Platform::linux("arm64", ""), Reference::parse(&tag).unwrap());
         let cancelled = AtomicBool::new(false);
-        store.pull_for_user(&PullRequest { platform: Some(&platform), ..PullRequest::new(&reference, &cancelled) }, &mut |_| {}).unwrap();
+        store
+            .pull_for_user(
+                &PullRequest {
+                    platform: Some(&platform),
+                    ..PullRequest::new(&reference, &cancelled)
+                },
+                &mut |_| {},
+            )
+            .unwrap();
     };
     pull_arm64();
     assert_eq!(store.resolve_for_task(&pinned).unwrap_err().kind(), ErrorKind::NotFound);

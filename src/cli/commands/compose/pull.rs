@@ -37,7 +37,8 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
     for name in BTreeSet::from_iter(names) {
         let request = ImagePull { quiet: args.quiet, image: name.to_owned(), ..<_>::default() };
         let destination = if args.quiet { Destination::Nowhere } else { ctx.progress };
-        if let Err(error) = images::pull(&request, Stored::Trust, &mut ctx.redirected(destination)) {
+        if let Err(error) = images::pull(&request, Stored::Trust, &mut ctx.redirected(destination))
+        {
             ctx.print_error(&format!("{name}: {error}"))?;
             has_failed |= !services()
                 .any(|(_, it)| it.get("build").is_some() && it.str_at("image") == Some(name));

@@ -1,11 +1,11 @@
 //! The health of a service, from its status and the history of its slots.
 
-use crate::cli::update_lock;
 use super::task::RatedTask;
 use super::{Health, Level, MINUTE, crash_loop, is_within, sentences, time_until};
 use crate::cli::deploy::wait::snapshot::is_periodic;
 use crate::cli::output::age;
 use crate::cli::tasks::rollback_cause;
+use crate::cli::update_lock;
 use crate::model::engine::service::Service;
 use crate::model::local_data::LABEL_NAMESPACE;
 use crate::model::service::UpdateState;
@@ -17,7 +17,6 @@ const RECENT_FAILURE: i64 = MINUTE;
 
 /// How long a failed update marks its service. It outlasts the interval of a periodic check.
 const RECENT_ROLLBACK: i64 = 15 * MINUTE;
-
 
 /// How long a task may wait for the ports or volumes of its predecessor during an update, and how
 /// long a stopped task may lack a successor.

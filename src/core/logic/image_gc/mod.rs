@@ -155,8 +155,9 @@ pub fn superseded<'a>(
             || image.is_pinned
             || (image.is_requested && image.idle < REQUEST_GRACE)
             || task_uses.get(&image.names.id) >= Some(&TaskUse::Recent);
-        let replaces =
-            |it: &LocalImage| it.idle < image.idle && !it.repositories.is_disjoint(&image.repositories);
+        let replaces = |it: &LocalImage| {
+            it.idle < image.idle && !it.repositories.is_disjoint(&image.repositories)
+        };
         !is_kept && images.iter().any(replaces)
     };
     images.iter().filter(is_superseded).collect()

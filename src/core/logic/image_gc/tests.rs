@@ -60,7 +60,10 @@ fn only_a_pulled_image_that_nothing_needs_is_superseded() {
         ("a 3 requested, b 2000 requested, c 1", "b"),
     ] {
         let (mut images, task_uses, _) = parse(store);
-        images.iter_mut().filter(|it| it.names.id != digest('t')).for_each(|it| it.names.tags.clear());
+        images
+            .iter_mut()
+            .filter(|it| it.names.id != digest('t'))
+            .for_each(|it| it.names.tags.clear());
         let found = superseded(&images, &task_uses);
         assert_eq!(letters(found.iter().map(|it| it.names.id)), expected, "{store}");
     }

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use crate::model::project_record;
 use super::io::{Command, CommandError, Output, Reply, View};
 use super::nodes::{NewNode, dispatcher_of};
 use super::spec_rules::{check_change, check_expressions};
@@ -20,6 +19,7 @@ use crate::model::engine::project;
 use crate::model::entry::{Change, Precondition};
 use crate::model::image::tag_record;
 use crate::model::object::{Meta, Object, ObjectId};
+use crate::model::project_record;
 use crate::model::protocol::route::LISTENERS_MAX;
 use crate::model::security::registry_auth;
 use crate::model::service::{

@@ -9,10 +9,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::container::ReplicaCommand;
-use crate::model::standby::{Standby, StandbyCommand};
-
-pub use super::recover::Config;
 use crate::base::id::{
     ConfigId, Id, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
@@ -22,8 +18,8 @@ use crate::logic::mesh;
 use crate::logic::raft::io as raft;
 use crate::logic::raft::io::{Snapshot, Ticket, Write};
 use crate::model::as_written::AsWritten;
-pub use crate::model::cluster::Fence;
 use crate::model::cluster::{Cluster, ClusterSpec};
+use crate::model::container::ReplicaCommand;
 use crate::model::dispatcher::Dispatcher;
 use crate::model::encoding::schema::{Advisory, Since};
 use crate::model::load::NodeLoad;
@@ -34,10 +30,14 @@ use crate::model::protocol::delivery::{Delivery, Key};
 use crate::model::resource::Resource;
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
+use crate::model::standby::{Standby, StandbyCommand};
 use crate::model::task::{Task, TaskStatus};
 use crate::model::volume::ClaimCommand;
 use crate::model::volume_copy::Claims;
 use crate::model::volume_move::{MoveCommand, VolumeMove};
+
+pub use super::recover::Config;
+pub use crate::model::cluster::Fence;
 
 /// An event for the manager.
 #[derive(Clone, Debug)]

@@ -14,7 +14,8 @@ impl Manager {
     /// The changes that share an entry with the removal. None if the record is from a newer release.
     pub(super) fn record_in_project(&mut self, spec: &ServiceSpec) -> Option<Vec<Change>> {
         let is_recorded = spec.kind() == ServiceKind::Compose && self.log_level() >= LEVEL;
-        let (name, store) = (spec.labels.get(PROJECT).filter(|_| is_recorded)?, &self.leader.planned);
+        let (name, store) =
+            (spec.labels.get(PROJECT).filter(|_| is_recorded)?, &self.leader.planned);
         let old = store.resource_named(RESOURCE_KIND, name);
         let record = old.map(|it| ProjectRecord::decode(&it.payload)).transpose().ok()?;
         let mut record = record.unwrap_or_default();
@@ -31,6 +32,11 @@ impl Manager {
         let is_full = old.is_none() && records().count() >= RECORDS_MAX;
         let oldest = records().min_by_key(|it| it.meta.version).filter(|_| is_full);
         let removal = oldest.map(|it| Change::Remove(ObjectId::Resource(it.id)));
-        Some(removal.into_iter().chain([Change::Put(Object::Resource(Box::new(resource)))]).collect())
+        Some(
+            removal
+                .into_iter()
+                .chain([Change::Put(Object::Resource(Box::new(resource)))])
+                .collect(),
+        )
     }
 }

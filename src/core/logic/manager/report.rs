@@ -10,12 +10,12 @@
 
 use std::sync::Arc;
 
-use crate::logic::data::mounted_names;
 use super::io::Report;
 use super::{LeaderState, Leadership, Manager};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};
+use crate::logic::data::mounted_names;
 use crate::logic::orchestrator;
 use crate::logic::store::{Effect, Store};
 use crate::model::entry::Change;
@@ -175,8 +175,8 @@ impl Manager {
         for id in report.cleaned {
             // A restore, a switchover or a move waits until the tasks on its data have no address.
             let has_data = |task: &Arc<Task>| mounted_names(task).next().is_some();
-            let is_awaited =
-                !self.leader.waiting.is_empty() || self.leader.planned.task(id).is_some_and(has_data);
+            let is_awaited = !self.leader.waiting.is_empty()
+                || self.leader.planned.task(id).is_some_and(has_data);
             let wait = if is_awaited { batch } else { CLEANUP_DELAY };
             if let Some(pending) = self.pending_report(now, node, id, wait) {
                 pending.cleaned = true;

@@ -2,7 +2,6 @@
 
 use super::container_spec::HealthConfig;
 use super::{Empty, Labels, engine};
-
 use crate::base::collections::BTreeMap;
 
 /// The response header of `GET /images/get` that has the archive's size. Docker does not send it.

@@ -1,14 +1,14 @@
 //! The update of one service, and its writes.
 
-use crate::cli::deploy::plan::variants::Manifests;
-use crate::cli::tasks::ObservedTask;
 use crate::base::collections::BTreeSet;
 use crate::cli::client::{Client, services};
 use crate::cli::deploy::apply::failed_to;
 use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
+use crate::cli::deploy::plan::variants::Manifests;
 use crate::cli::deploy::spec::{container, image_of};
 use crate::cli::error::CliError;
 use crate::cli::images::copy_pin;
+use crate::cli::tasks::ObservedTask;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::image::reference::{Reference, strip_digest};
 use crate::model::update_labels::UpdateLabels;
@@ -37,15 +37,27 @@ pub(super) struct Change {
 
 impl Change {
     /// Changes nothing, unless the service has an unfinished update. `tasks` is sorted by age.
-    pub(super) fn new(service: &Service, tasks: &[ObservedTask], needs: BTreeSet<String>, data: BTreeSet<String>) -> Self {
+    pub(super) fn new(
+        service: &Service,
+        tasks: &[ObservedTask],
+        needs: BTreeSet<String>,
+        data: BTreeSet<String>,
+    ) -> Self {
         let (mut old, new, mut stage) =
             (service.spec.clone(), service.spec.clone(), Stage::Planned);
-        if let UpdateLabels { previous_image: Some(image), previous_platforms, restore_points, .. } =
-            new.update_labels()
+        if let UpdateLabels {
+            previous_image: Some(image),
+            previous_platforms,
+            restore_points,
+            ..
+        } = new.update_labels()
         {
-            let last = tasks.iter().rfind(|it| it.service_id == service.id && it.status.container_status.is_some());
+            let last = tasks
+                .iter()
+                .rfind(|it| it.service_id == service.id && it.status.container_status.is_some());
             let ran = last.and_then(|it| it.spec.container_spec.as_ref());
-            let is_untried = new.stopped && restore_points.is_empty() && ran.is_some_and(|it| it.image == image);
+            let is_untried =
+                new.stopped && restore_points.is_empty() && ran.is_some_and(|it| it.image == image);
             stage = if is_untried { Stage::Stopped } else { Stage::Started };
             container(&mut old).image = image;
             old.task_template.placement.get_or_insert_default().platforms = previous_platforms;

@@ -21,10 +21,8 @@ mod plan;
 mod repaired;
 mod updater;
 
-
-use self::plan::UpdatePlan;
-use crate::cli::update_lock::lock;
 use self::change::Change;
+use self::plan::UpdatePlan;
 use self::updater::Updater;
 use crate::cli::args::compose::Update;
 use crate::cli::client::data::feature_level;
@@ -33,6 +31,7 @@ use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
+use crate::cli::update_lock::lock;
 use crate::model::engine::service::Service;
 use crate::model::kind::ServiceKind;
 use crate::model::update_labels::LEVEL;
@@ -62,7 +61,10 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
     if failed_lookups.is_empty() {
         return Ok(());
     }
-    Err(plain(format!("cannot look up {}, so {result} updated: try again later", failed_lookups.join(", "))))
+    Err(plain(format!(
+        "cannot look up {}, so {result} updated: try again later",
+        failed_lookups.join(", ")
+    )))
 }
 
 fn fetch(project: &str, ctx: &Context) -> Result<Snapshot, CliError> {
@@ -88,8 +90,17 @@ fn apply(args: &Update, mut updater: Updater<'_>, ctx: &mut Context) -> Result<(
 }
 
 /// Rolls an unfinished update back if no new image has run on data. Returns whether it did.
-fn undo_interrupted(args: &Update, project: &str, before: &Snapshot, ctx: &mut Context) -> Result<bool, CliError> {
-    if args.rollback || (args.retry && !args.restore_data) || args.dry_run || !before.services.iter().any(is_unfinished) {
+fn undo_interrupted(
+    args: &Update,
+    project: &str,
+    before: &Snapshot,
+    ctx: &mut Context,
+) -> Result<bool, CliError> {
+    if args.rollback
+        || (args.retry && !args.restore_data)
+        || args.dry_run
+        || !before.services.iter().any(is_unfinished)
+    {
         return Ok(false);
     }
     let args = &Update { rollback: true, restore_data: false, ..args.clone() };
@@ -100,7 +111,6 @@ fn undo_interrupted(args: &Update, project: &str, before: &Snapshot, ctx: &mut C
     ctx.print_error("The last update was interrupted before a new image could change data.")?;
     Updater::new(args, project, before, changes, ctx.for_progress())?.run_rollback().map(|()| true)
 }
-
 
 fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(), CliError> {
     if args.rollback && (args.retry || args.dry_run || !args.services.is_empty()) {

@@ -6,16 +6,13 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::cli::images::{NODE_TIMEOUT_SECS, inspect};
-use crate::cli::client::encode;
-use crate::model::image::reference::strip_digest;
 use super::change::Change;
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::{INTERRUPTED, on_interrupt};
-use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
+use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::apply::hooks;
 use crate::cli::deploy::cluster;
@@ -24,6 +21,7 @@ use crate::cli::deploy::spec::image_of;
 use crate::cli::deploy::wait::progress::Progress;
 use crate::cli::deploy::wait::snapshot::{Snapshot, is_periodic};
 use crate::cli::error::{CliError, error_line, ignore_output_errors, plain, report};
+use crate::cli::images::{NODE_TIMEOUT_SECS, inspect};
 use crate::cli::output::log_stream::copy_frames;
 use crate::cli::tasks::{self, ObservedTask, describe};
 use crate::compose::stack::Condition;
@@ -31,6 +29,7 @@ use crate::model::compose_labels::POST_START;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::system::Info;
 use crate::model::engine::task::Task;
+use crate::model::image::reference::strip_digest;
 use crate::model::service::UpdateState;
 use crate::model::task::TaskState;
 use crate::model::verdict::Verdict;
@@ -155,7 +154,9 @@ impl<'a> Monitor<'a> {
 
     fn record_outages(&mut self, snapshot: &Snapshot, has_errors: bool, delay: Duration) {
         let tasks = || snapshot.tasks.iter().filter(|it| it.should_run() && !it.has_ended());
-        let is_spread = BTreeSet::from_iter(tasks().map(|it| &it.node_id).filter(|it| !it.is_empty())).len() > 1;
+        let is_spread =
+            BTreeSet::from_iter(tasks().map(|it| &it.node_id).filter(|it| !it.is_empty())).len()
+                > 1;
         for service in &snapshot.services {
             if has_errors
                 || (is_spread && delay > QUORUM_DELAY)

@@ -3,10 +3,10 @@
 //! The services without data come first, so that their failure costs no restore. None of them
 //! depends on a service with data.
 
-use crate::base::collections::BTreeSet;
 use super::change::{Change, Stage, edit, edit_labels};
 use super::monitor::{self, Monitor};
 use super::{choices, data, images, is_unfinished};
+use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::INTERRUPTED;
 use crate::cli::context::Context;
@@ -222,7 +222,9 @@ impl<'a> Updater<'a> {
             return Ok(());
         };
         report(monitor::print_log(&self.ctx, failed));
-        if !disturbed.is_disjoint(&failed.needs) || !monitor::is_image_at_fault(&self.ctx.client, self.project, failed)? {
+        if !disturbed.is_disjoint(&failed.needs)
+            || !monitor::is_image_at_fault(&self.ctx.client, self.project, failed)?
+        {
             return self.ctx.print_error(
                 "The cause may be a node or the network, so the image does not count as failed.",
             );
