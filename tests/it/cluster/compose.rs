@@ -90,7 +90,8 @@ fn up_uses_a_workers_image_only_if_the_registry_knows_its_digest() {
     let deploy = || {
         project.ok("up -d");
         let spec = manager.api("/services/app_web")["Spec"].take();
-        project.ok("down");
+        // Otherwise the next deploy would take the image from the record of the project.
+        project.ok("down -v");
         let pinned = spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap();
         pinned.split_once('@').expect("a digest").1.to_owned()
     };
