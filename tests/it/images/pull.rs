@@ -296,16 +296,10 @@ fn pull_selects_the_best_platform() {
         ImageStore::open(&dir.path("store"), Platform::linux("amd64", ""), config()).unwrap();
     let reference = Reference::parse(&name).unwrap();
     let pull_for = |platform: &str| {
-        let platform = Platform::parse(platform).unwrap();
-        store
-            .pull_for_user(
-                &PullRequest {
-                    platform: Some(&platform),
-                    ..PullRequest::new(&reference, &AtomicBool::new(false))
-                },
-                &mut |_| {},
-            )
-            .map_err(|e| e.to_string())?;
+        let (platform, cancelled) = (Platform::parse(platform).unwrap(), AtomicBool::new(false));
+        let request = PullRequest::new(&reference, &cancelled);
+        let request = PullRequest { platform: Some(&platform), ..request };
+        store.pull_for_user(&request, &mut |_| {}).map_err(|e| e.to_string())?;
         let record = store.resolve(&name).map_err(|e| e.to_string())?;
         Ok::<_, String>(read_text(&store.layers(&record).unwrap()[0].join("which")))
     };
