@@ -33,24 +33,27 @@ pub(super) fn run(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(
     let session = Session { detach, remove, quiet, failure_status: 1, ..Session::default() };
     let result = one_off::run(ctx, &job, &session);
     if !detach && !remove {
-        report(remove_oldest(ctx, one_off::project_of(&job)));
+        report(remove_oldest(ctx, &job, KEPT_MAX - usize::from(args.name.is_none())));
     }
     result
 }
 
-/// Keeps [`KEPT_MAX`] of the exited containers whose first start had a client, and that have no name.
-fn remove_oldest(ctx: &Context, project: &str) -> Result<(), CliError> {
+/// Keeps `count` of the other exited containers whose first start had a client, and that have no name.
+/// The managers may not know yet that `own` has exited.
+fn remove_oldest(ctx: &Context, own: &Service, count: usize) -> Result<(), CliError> {
+    let project = one_off::project_of(own);
     let tasks = cluster::tasks(&ctx.client, project)?;
     let mut kept: Vec<Service> = cluster::list(&ctx.client, "/services", project)?;
     kept.retain(|job @ Service { spec, .. }| {
         let Some(container) = &spec.task_template.container_spec else { return false };
         spec.kind().is_one_off()
+            && job.id != own.id
             && is_idle(job, &tasks)
             && (container.await_attach || StartMode::AwaitClient.last(&spec.labels) == Some(0))
             && !container.labels.contains_key(CONTAINER_NAME)
     });
     kept.sort_unstable_by_key(|it| it.version.index);
-    kept.iter().rev().skip(KEPT_MAX).try_for_each(|it| one_off::remove(ctx, it))
+    kept.iter().rev().skip(count).try_for_each(|it| one_off::remove(ctx, it))
 }
 
 /// Deploys the job and its dependencies.
