@@ -1,15 +1,16 @@
 //! Pulls an image, or pins a service's image to the digest of its tag as Docker's client does.
 
+use crate::base::collections::BTreeSet;
 use crate::cli::args::image::Pull;
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::context::Context;
+use crate::cli::client::{Client, Payload, encode, nodes};
+use crate::cli::context::{Context, Destination};
 use crate::cli::credentials::registry_auth;
-use crate::cli::error::{CliError, ignore_not_found};
+use crate::cli::error::{CliError, ignore_not_found, report};
 use crate::cli::output::pull_progress;
 use crate::model::engine::image::{DistributionInspect, ImageInspect};
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
 use crate::model::error_code::ErrorCode;
-use crate::model::image::reference::{Reference, has_tag};
+use crate::model::image::reference::{Reference, has_tag, strip_digest};
 
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
 /// never pinned.
@@ -131,7 +132,7 @@ pub(crate) fn copy_pin(template: &mut TaskSpec, previous: &TaskSpec) {
 }
 
 /// `nginx` is `nginx:latest`; a digest needs no tag.
-fn with_tag(image: &str) -> String {
+pub(crate) fn with_tag(image: &str) -> String {
     if image.is_empty() || image.contains('@') || has_tag(image) || image.ends_with('/') {
         image.to_owned()
     } else {
@@ -179,6 +180,25 @@ pub(crate) fn move_own_tag(ctx: &Context, pinned: &str) -> Result<(), CliError> 
     }
     let pulled = pull_pinned(&ctx.client, pinned, &mut ctx.for_progress());
     move_tag(&ctx.client, pinned).and(pulled)
+}
+
+/// Makes the tags of these pinned images mean the same on all nodes. A failure is only a warning,
+/// because the services name their digests.
+pub(crate) fn move_tags(images: &BTreeSet<&str>, ctx: &Context) {
+    if images.is_empty() {
+        return;
+    }
+    let nodes = nodes::reachable(&ctx.client).unwrap_or_default();
+    for image in images {
+        let own = move_own_tag(&ctx.redirected(Destination::Nowhere), image);
+        let others = nodes.iter().map(|node| move_tag(&node.client, image));
+        if let Err(error) = others.fold(own, Result::and) {
+            report(ctx.for_progress().print_error(&format!(
+                "WARNING: cannot move the tag {} on a node: {error}",
+                strip_digest(image)
+            )));
+        }
+    }
 }
 
 /// Gives the tag of `pinned` to that image on a node, or removes the tag if the node lacks the image.

@@ -43,7 +43,8 @@ pub(crate) fn busybox_archive_with(
     archive(tarball, name, &root, &config);
 }
 
-/// A docker-archive with one image of the files in `root` and this configuration.
+/// A docker-archive with one image of the files in `root` and this configuration, whose extra key
+/// `Created` dates the image.
 pub(crate) fn archive(tarball: &Path, name: &str, root: &Path, config: &serde_json::Value) {
     archive_for(ARCHITECTURE, tarball, name, root, config);
 }
@@ -71,7 +72,7 @@ pub(crate) fn archive_for(
     let config = serde_json::json!({
         "architecture": architecture,
         "os": "linux",
-        "created": "2020-01-01T00:00:00Z",
+        "created": config.get("Created").unwrap_or(&"2020-01-01T00:00:00Z".into()),
         "config": config,
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{digest}")] },
         "history": [],

@@ -279,18 +279,24 @@ pub(super) fn distribution(
 pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let (image, store) = (reference(request.query.text("image"))?, engine.images());
     let stored = image.digest().map(|digest| (digest, store.stored_variants(digest)));
+    let login = registry_auth::from_header(request)?;
+    let login = login.or_else(|| registry_auth::stored(engine, &image));
     let (digest, variants) = match stored.filter(|it| !it.1.is_empty()) {
         Some(stored) => stored,
-        None => {
-            let login = registry_auth::from_header(request)?;
-            let login = login.or_else(|| registry_auth::stored(engine, &image));
-            store.distribution(&image, login.as_ref()).map(|it| (it.digest, it.variants))?
-        }
+        None => store.distribution(&image, login.as_ref()).map(|it| (it.digest, it.variants))?,
+    };
+    let created = match request.query.flag("created") {
+        true => store.created(&image.with_digest(digest), login.as_ref())?,
+        false => String::new(),
     };
     let manifests = variants.iter().filter(|it| it.platform.os == "linux").map(|it| {
         PlatformManifest { platform: it.platform.to_string(), digest: it.manifest.to_string() }
     });
-    Ok(Reply::json(&ImageVariants { digest: digest.to_string(), manifests: manifests.collect() }))
+    Ok(Reply::json(&ImageVariants {
+        digest: digest.to_string(),
+        manifests: manifests.collect(),
+        created,
+    }))
 }
 
 pub(super) fn reference(text: &str) -> Result<Reference, ApiError> {

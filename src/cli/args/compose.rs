@@ -599,7 +599,7 @@ pub struct Update {
     /// in a rollback, also restore the data from before the update; needs a standby
     #[argh(switch)]
     pub restore_data: bool,
-    /// try failed images again, and continue an unfinished update
+    /// accept failed and older images, and continue an unfinished update
     #[argh(switch)]
     pub retry: bool,
     /// roll back an unfinished update

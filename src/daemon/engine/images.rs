@@ -184,7 +184,12 @@ impl<'a> Images<'a> {
         image: &Reference,
         login: Option<&Credentials>,
     ) -> Result<Vec<String>> {
-        Ok(self.store.declared_volumes(image, login)?)
+        Ok(self.store.look_up_configuration(image, login)?.1.volumes)
+    }
+
+    /// The time that the builder has recorded, in RFC 3339. May be empty.
+    pub(crate) fn created(self, image: &Reference, login: Option<&Credentials>) -> Result<String> {
+        Ok(self.store.look_up_configuration(image, login)?.0)
     }
 
     pub(crate) fn check_login(self, registry: &str, login: &Credentials) -> Result<()> {

@@ -8,6 +8,7 @@ use super::manifest::{self, Document};
 use super::registry::{RegistryConfig, Session};
 use super::store::ImageStore;
 use crate::model::image::digest::Digest;
+use crate::model::image::record::ImageConfig;
 use crate::model::image::reference::Reference;
 use crate::model::image::report::Distribution;
 use crate::model::image::variant::ImageVariant;
@@ -66,19 +67,19 @@ impl ImageStore {
         })
     }
 
-    /// The paths that an image declares with `VOLUME`. Without a local copy, it queries the
+    /// The creation time and the configuration of an image. Without a local copy, it queries the
     /// registry, but only for a reference with a digest.
     ///
     /// # Errors
     /// The image is not on this node, and the registry does not provide it for this platform.
-    pub(crate) fn declared_volumes(
+    pub(crate) fn look_up_configuration(
         &self,
         reference: &Reference,
         credentials: Option<&Credentials>,
-    ) -> Result<Vec<String>> {
+    ) -> Result<(String, ImageConfig)> {
         let local = self.resolve_for_task(&reference.canonical());
         if local.is_ok() || reference.digest().is_none() {
-            return local.map(|image| image.config.volumes);
+            return local.map(|image| (image.created, image.config));
         }
         self.look_up(reference, credentials, true, |session| {
             let (root, what) =
@@ -86,7 +87,7 @@ impl ImageStore {
             let fetch = |child: &_| session.child_manifest(child);
             let (_, image) = self.inner.choose_manifest(&root, &what, None, false, &fetch)?;
             let bytes = session.document(&image.config)?;
-            Ok(manifest::read_configuration(&bytes, &what)?.config.volumes)
+            manifest::read_configuration(&bytes, &what).map(|it| (it.created, it.config))
         })
     }
 

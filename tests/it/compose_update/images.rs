@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use super::{FAILING_UPDATE, REGISTRY, UPDATE, assert_reports, project, release, start, version};
+use super::{
+    FAILING_UPDATE, REGISTRY, UPDATE, assert_reports, project, push, release, start, version,
+};
+use crate::compose::Project;
 use crate::node::Node;
 use crate::test_registry::{noise_archive, push_archive};
 
@@ -11,6 +14,54 @@ fn tagged_version(node: &Node, name: &str) -> Option<String> {
     let format = "--format={{index .Config.Env 1}}";
     let output = node.skep(&["image", "inspect", format, &format!("{REGISTRY}/{name}")]);
     output.out.trim().strip_prefix("V=").map(str::to_owned)
+}
+
+/// Pushes an image that was built in the year 2020 + `version`.
+fn release_dated(project: &Project<'_>, name: &str, version: u32) {
+    let config = serde_json::json!({
+        "Cmd": ["sleep", "999"], "Env": ["PATH=/bin", format!("V={version}")], "StopSignal": "SIGKILL",
+        "Created": format!("{}-01-01T00:00:00Z", 2020 + version),
+    });
+    push(project, name, &config);
+}
+
+#[test]
+fn a_tag_that_is_older_than_the_last_image_needs_a_request() {
+    let (cluster, registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web}");
+    let up = |name: &str| {
+        project.write(&format!("\n  web: {{image: '{REGISTRY}/{name}'}}"));
+        project.ok("up -d");
+        version(&project, "web")
+    };
+    release_dated(&project, "web", 1);
+    assert_eq!(up("web"), "1");
+    ["web", "web:3"].iter().for_each(|name| release_dated(&project, name, 3));
+    assert_eq!([up("web:3"), up("web")], ["3", "3"]);
+
+    release_dated(&project, "web", 2);
+    assert_reports(&project, 0, UPDATE, "has gone back to an older image");
+    assert_eq!(up("web"), "3");
+    project.ok(&format!("{UPDATE} --retry"));
+    assert_eq!([up("web"), up("web:3")], ["2", "3"]);
+    drop(registry);
+    assert_eq!(up("web"), "2");
+}
+
+#[test]
+fn a_rollback_by_tag_holds_on_every_node() {
+    let (cluster, _registry) = start(1);
+    let (project, tag) = (project(&cluster, "\n  web: {image: ~/web}"), format!("{REGISTRY}/web"));
+    release_dated(&project, "web", 1);
+    project.ok("pull");
+    project.node.ok(&["tag", &tag, "old"]);
+    release_dated(&project, "web", 2);
+    cluster.nodes.iter().for_each(|node| _ = node.ok(&["pull", &tag]));
+    project.ok("up -d");
+    project.node.ok(&["tag", "old", &tag]);
+    project.ok("up -d");
+    assert_eq!(version(&project, "web"), "1");
+    assert_ne!(tagged_version(&cluster.nodes[1], "web").as_deref(), Some("2"));
 }
 
 #[test]

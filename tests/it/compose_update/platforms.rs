@@ -143,6 +143,19 @@ fn platform_selects_a_manifest_which_updates_follow() {
 }
 
 #[test]
+fn pull_stores_the_platform_that_up_needs() {
+    let (cluster, registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web, platform: linux/s390x}");
+    push_index(&project, &[(NATIVE, "1"), (NARROW, "1 narrow")]);
+    assert_reports(&project, 1, "pull", "the service asks for linux/s390x");
+    project.write(&format!("\n  web: {{image: {REGISTRY}/web, platform: linux/{NARROW}}}"));
+    project.ok("pull");
+    drop(registry);
+    project.ok("up -d");
+    assert_eq!(version(&project, "web"), "1 narrow");
+}
+
+#[test]
 fn a_service_of_release_0_8_keeps_the_architecture_that_ignored_its_platform() {
     let (cluster, _registry) = start(0);
     let constraints = if NARROW == "arm" {

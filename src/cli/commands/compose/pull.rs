@@ -1,18 +1,24 @@
 //! `compose pull`. It reads only the services' images, and translates nothing.
 
+use std::cmp::Reverse;
+
 use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Pull;
 use crate::cli::args::image::Pull as ImagePull;
 use crate::cli::client::encode;
 use crate::cli::context::{Context, Destination};
+use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::options::parse_pull_policy;
+use crate::cli::deploy::plan::variants::manifest_for;
 use crate::cli::deploy::select::load_project;
 use crate::cli::error::CliError;
 use crate::cli::images::{self, Stored};
 use crate::compose::load::Need;
 use crate::compose::node::Node;
 use crate::compose::stack::ResolveImage;
+use crate::model::engine::system::SystemVersion;
+use crate::model::image::platform::Platform;
 use crate::model::image::reference::has_tag;
 
 pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
@@ -31,18 +37,43 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
         !(policy == Some(ResolveImage::Never) || is_ignored || (may_skip && is_present()))
     };
     let selected = services().filter(|(key, _)| !project.skipped.contains(*key));
-    let names =
-        selected.filter_map(|(_, it)| it.str_at("image").filter(|name| is_needed(it, name)));
+    let images = selected.filter_map(|(_, it)| {
+        let name = it.str_at("image").filter(|name| is_needed(it, name))?;
+        // The tag ends at the index if any service needs that.
+        Some((name, Reverse(it.str_at("platform"))))
+    });
     let mut has_failed = false;
-    for name in BTreeSet::from_iter(names) {
-        let request = ImagePull { quiet: args.quiet, image: name.to_owned(), ..<_>::default() };
+    for (name, Reverse(platform)) in BTreeSet::from_iter(images) {
         let destination = if args.quiet { Destination::Nowhere } else { ctx.progress };
-        if let Err(error) = images::pull(&request, Stored::Trust, &mut ctx.redirected(destination))
-        {
+        let platform = platform.and_then(Platform::parse);
+        if let Err(error) = pull(name, platform, args.quiet, &mut ctx.redirected(destination)) {
             ctx.print_error(&format!("{name}: {error}"))?;
             has_failed |= !services()
                 .any(|(_, it)| it.get("build").is_some() && it.str_at("image") == Some(name));
         }
     }
     if has_failed && !args.ignore_pull_failures { Err(CliError::Reported) } else { Ok(()) }
+}
+
+/// Pulls what `up` would select for a service with this image and `platform`.
+fn pull(
+    name: &str,
+    platform: Option<Platform>,
+    quiet: bool,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    if let Some(platform) = platform {
+        let login = registry_auth::header_or_warn(ctx, name)?;
+        let client = ctx.client.with_registry_auth(login.as_deref());
+        let built = client.get::<SystemVersion>("/version")?.arch;
+        let host = Platform::for_binary(&built, &client.brief_info()?.architecture);
+        if let Some(manifest) = manifest_for(&client, &images::with_tag(name), &host, &platform)? {
+            images::pull_pinned(&client, &manifest, ctx)?;
+            if !name.contains('@') {
+                images::move_tag(&client, &manifest)?;
+            }
+            return ctx.print_line(&manifest);
+        }
+    }
+    images::pull(&ImagePull { quiet, image: name.to_owned(), ..<_>::default() }, Stored::Trust, ctx)
 }

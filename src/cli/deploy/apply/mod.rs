@@ -14,11 +14,12 @@ use super::options::{DeployOptions, Goal};
 use super::plan::payloads::PayloadPlan;
 use super::plan::services::ServicePlan;
 use super::plan::{Plan, kill_switch_note};
-use super::spec::{container, stack_of};
+use super::spec::{container, image_of, stack_of};
 use super::wait::wait_until_stopped;
 use crate::base::collections::BTreeMap;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
+use crate::cli::images::move_tags;
 use crate::compose::stack::Defaults;
 use crate::model::engine::Created;
 
@@ -65,6 +66,9 @@ pub(super) fn apply(
     }
     // The services that run need their standbys even if another has failed.
     let rollout = Rollout::new(&plan, options).run(ctx, observer);
+    // Another node's tag would otherwise undo the change at the next deploy from there.
+    let moved = plan.services.iter().filter(|it| it.moves_tag && rollout.is_ok());
+    move_tags(&moved.map(|it| image_of(&it.desired.spec)).collect(), ctx);
     let standbys = standbys::apply(&plan.services, ctx);
     if let (Err(_), Err(error)) = (&rollout, &standbys) {
         ctx.print_error(&format!("WARNING: {error}"))?;

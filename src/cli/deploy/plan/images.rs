@@ -6,6 +6,7 @@
 //! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
 //! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
 
+use super::variants::is_older;
 use crate::base::collections::BTreeMap;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
@@ -62,6 +63,7 @@ impl<'a> Images<'a> {
         let name = image_of(spec).to_owned();
         let previous = previous.filter(|it| !desired.is_skipped && image_of(it).contains('@'));
         let (is_deployed, current) = (current.is_some(), current.or(previous));
+        let mut outdated = None;
         let current =
             current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
         let is_required = is_compose && !desired.is_built && !desired.is_skipped;
@@ -75,13 +77,7 @@ impl<'a> Images<'a> {
             let uses_loaded = current.is_some()
                 || desired.is_built
                 || (is_never && self.options.resolve_image.is_none());
-            let present = match (is_compose, is_never) {
-                _ if name.contains('@') => "",
-                (true, true) => "never",
-                (true, false) => "missing",
-                (false, _) if uses_loaded => "loaded",
-                (false, _) => "",
-            };
+            let present = present_image(&name, is_compose, is_never, uses_loaded);
             let query =
                 format!("{}&presentImage={present}&deploy={}", skipped.parameter('?'), self.id);
             if is_never || current.is_some() {
@@ -89,12 +85,21 @@ impl<'a> Images<'a> {
             }
             if !present.is_empty() && !self.lookups.contains_key(&name) {
                 let checked = check(spec, &query)?;
-                if image_of(&checked.spec) != name {
-                    return Ok(checked);
+                let (found, client) =
+                    (image_of(&checked.spec), ctx.client.with_registry_auth(auth));
+                if found != name {
+                    // The file may go back to a tag such as `latest`, which was pulled long ago.
+                    if previous.is_none_or(|it| !is_older(&client, found, image_of(it))) {
+                        return Ok(checked);
+                    }
+                    outdated = Some(checked);
                 }
             }
         }
         let lookup = self.look_up(ctx, &mut spec.task_template, name.clone(), auth)?;
+        if let Some(checked) = outdated.filter(|_| lookup != Lookup::Done) {
+            return Ok(checked);
+        }
         // This node's copy of the tag may be older than the image of a removed service.
         if let Some(current) = current.filter(|_| lookup != Lookup::Done && !is_deployed) {
             images::copy_pin(&mut spec.task_template, &current.task_template);
@@ -128,6 +133,17 @@ impl<'a> Images<'a> {
         let lookup = images::pin(ctx, template, true, auth)?;
         self.lookups.insert(name, (template.clone(), lookup));
         Ok(lookup)
+    }
+}
+
+/// The value of the parameter `presentImage`, which says what the daemon may replace the tag with.
+fn present_image(name: &str, is_compose: bool, is_never: bool, uses_loaded: bool) -> &'static str {
+    match (is_compose, is_never) {
+        _ if name.contains('@') => "",
+        (true, true) => "never",
+        (true, false) => "missing",
+        (false, _) if uses_loaded => "loaded",
+        (false, _) => "",
     }
 }
 

@@ -44,6 +44,8 @@ pub(crate) struct ServicePlan {
     pub port_successor: Option<String>,
     /// The spec is written even if it is unchanged, because its last rollout failed.
     pub retry: bool,
+    /// Its tag now means another image than the one that it last ran.
+    pub moves_tag: bool,
     /// The deploy copies edited files to its node, so it has to restart.
     pub has_new_files: bool,
     /// Changes when its container does. Dependents with `restart: true` store it.
@@ -153,10 +155,7 @@ impl Planner<'_> {
         check_feature_level(&ctx.client, &desired.spec)?;
         let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
-            if current.spec.kind().is_one_off() {
-                let message = format!("the one-off task {} already exists", current.spec.name);
-                return Err(CliError::Coded(ErrorCode::AlreadyExists.error(message)));
-            }
+            refuse_one_off(&current.spec)?;
             if stack_of(&current.spec.labels) != stack_of(&desired.spec.labels) {
                 let name = &current.spec.name;
                 let message =
@@ -205,6 +204,7 @@ impl Planner<'_> {
             }
         }
         desired.spec = check.spec;
+        let moves_tag = previous.is_some_and(|it| update_state::moves_tag(it, &desired));
         // A daemon that predates this field responds with a normalised spec.
         let normalised = check.normalised_container;
         let checksum = checksum(normalised.unwrap_or_else(|| container(&mut desired.spec).clone()));
@@ -215,10 +215,19 @@ impl Planner<'_> {
             eligible_nodes,
             image_volumes: check.image_volumes,
             registry_auth,
+            moves_tag,
             checksum,
             ..<_>::default()
         }))
     }
+}
+
+fn refuse_one_off(current: &ServiceSpec) -> Result<(), CliError> {
+    if !current.kind().is_one_off() {
+        return Ok(());
+    }
+    let message = format!("the one-off task {} already exists", current.name);
+    Err(CliError::Coded(ErrorCode::AlreadyExists.error(message)))
 }
 
 /// Keeps the counts of forced restarts and of new containers, which no file has.

@@ -33,6 +33,16 @@ pub(crate) fn previous<'a>(desired: &Wanted, cluster: &'a Cluster) -> Option<&'a
     own.or_else(|| project.iter().find(|it| has_same_name(it, spec))).copied()
 }
 
+/// Whether the service gets another pulled image under the same tag.
+pub(crate) fn moves_tag(previous: &ServiceSpec, desired: &Wanted) -> bool {
+    let spec = &desired.spec;
+    !desired.is_built
+        && previous.name == spec.name
+        && has_same_name(previous, spec)
+        && image_of(previous) != image_of(spec)
+        && image_of(spec).contains('@')
+}
+
 /// Whether one of the services has failed with this image.
 pub(crate) fn has_failed<'a>(
     services: impl IntoIterator<Item = &'a ServiceSpec>,

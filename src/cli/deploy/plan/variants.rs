@@ -32,7 +32,7 @@ struct Image {
 impl Image {
     fn fetch(client: &Client, name: &str) -> Option<Self> {
         let path = format!("/skep/image-variants?image={}", encode(name));
-        let ImageVariants { digest, manifests } = client.get(&path).ok()?;
+        let ImageVariants { digest, manifests, .. } = client.get(&path).ok()?;
         let variants = Vec::from_iter(manifests.iter().filter_map(|it| {
             Some(ImageVariant {
                 platform: Platform::parse(&it.platform)?,
@@ -89,6 +89,35 @@ impl Image {
             format!("image {name} is only for {offered}, but {subject} {needed}: {remedy}");
         CliError::Daemon { status: 409, message, code: <_>::default() }
     }
+}
+
+/// Whether the pinned `image` is known to have been built before `other`.
+pub(crate) fn is_older(client: &Client, image: &str, other: &str) -> bool {
+    let created = |name: &str| {
+        let path = format!("/skep/image-variants?created=1&image={}", encode(name));
+        let time: jiff::Timestamp =
+            client.get::<ImageVariants>(&path).ok()?.created.parse().ok()?;
+        // A reproducible build has the time 0 or 1.
+        Some(time.as_second()).filter(|it| *it > 1)
+    };
+    created(image).is_some_and(|time| Some(time) < created(other))
+}
+
+/// The manifest of `tag` for `platform`, as `NAME:TAG@DIGEST`, if a node of the platform `host` would
+/// pull another one.
+pub(crate) fn manifest_for(
+    client: &Client,
+    tag: &str,
+    host: &Platform,
+    platform: &Platform,
+) -> Result<Option<String>, CliError> {
+    let Some(image) = Image::fetch(client, tag) else { return Ok(None) };
+    let need = Need::Platform(platform);
+    // The service may run on a node of another architecture.
+    select(&image.variants, std::slice::from_ref(platform), need)
+        .map_err(|it| image.lacks(&it, need))?;
+    let pin = select(&image.variants, std::slice::from_ref(host), need).ok().and_then(|it| it.pin);
+    Ok(pin.map(|it| format!("{}@{}", strip_digest(tag), it.manifest)))
 }
 
 /// The IDs of the nodes that have the service's tasks, or had its last one.
@@ -199,7 +228,7 @@ fn choose_new(
     let need = desired.platform.as_ref().map_or(Need::Any, Need::Platform);
     // A node's tag may name the manifest that another service has selected.
     let may_ask = desired.resolve_image != Some(ResolveImage::Never)
-        && !image_of(&desired.spec).contains('@');
+        && spec.labels.get(LABEL_IMAGE).is_none_or(|it| !it.contains('@'));
     if let ([only], true) = (&image.variants[..], may_ask)
         && desired.platform.as_ref() != Some(&only.platform)
         && let Some(index) = Image::fetch(client, strip_digest(&image.name))

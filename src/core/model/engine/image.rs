@@ -117,6 +117,10 @@ engine! {
             /// The digest of the manifest for each platform, such as `linux/arm/v7`.
             manifests: Vec<PlatformManifest>,
         }
+        omit {
+            /// With `created=1`: when the manifest for this node's platform was built.
+            created: String,
+        }
     }
 
     PlatformManifest {

@@ -3,12 +3,12 @@
 use super::change::Change;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::client::{Client, nodes};
-use crate::cli::context::{Context, Destination};
+use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::spec::{container, image_of};
 use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::{CliError, plain, report};
-use crate::cli::images::{Lookup, copy_pin, inspect, move_own_tag, move_tag, pin, pull_pinned};
+use crate::cli::error::{CliError, plain};
+use crate::cli::images::{Lookup, copy_pin, inspect, pin, pull_pinned};
 use crate::cli::parse::value;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
@@ -86,22 +86,6 @@ impl Lookups {
 
     pub(super) fn failed(&self) -> Vec<String> {
         self.0.iter().filter(|it| it.1.is_none()).map(|it| it.0.clone()).collect()
-    }
-}
-
-/// Makes the tags of these pinned images mean the same on all nodes. A failure is only a warning,
-/// because the services name their digests.
-pub(super) fn move_tags(images: &BTreeSet<&str>, ctx: &Context) {
-    let nodes = nodes::reachable(&ctx.client).unwrap_or_default();
-    for image in images {
-        let own = move_own_tag(&ctx.redirected(Destination::Nowhere), image);
-        let others = nodes.iter().map(|node| move_tag(&node.client, image));
-        if let Err(error) = others.fold(own, Result::and) {
-            report(ctx.for_progress().print_error(&format!(
-                "WARNING: cannot move the tag {} on a node: {error}",
-                strip_digest(image)
-            )));
-        }
     }
 }
 

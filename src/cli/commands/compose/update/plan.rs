@@ -66,12 +66,10 @@ pub(super) fn plan(
 
 /// What the registry has for a service.
 enum Candidate {
-    /// The lookup has failed.
-    Unknown,
     /// Its nodes would run the same manifests.
     Unchanged,
-    /// An earlier update has failed with them.
-    Failed,
+    /// The service stays as it is, for this reason.
+    Held(String),
     New(Box<ServiceSpec>, Manifests),
 }
 
@@ -161,8 +159,7 @@ impl Planner<'_> {
         let name = &service.spec.name;
         let obstacle = match self.candidate(service, ctx)? {
             Candidate::Unchanged => return Ok(()),
-            Candidate::Unknown => lookup_has_failed(name),
-            Candidate::Failed => has_failed_before(name),
+            Candidate::Held(reason) => reason,
             Candidate::New(new, manifests) => match self.blocking_relative(service, change, ctx)? {
                 Some(obstacle) => obstacle,
                 None => {
@@ -179,28 +176,37 @@ impl Planner<'_> {
 
     fn candidate(&mut self, service: &Service, ctx: &mut Context) -> Result<Candidate, CliError> {
         let old = &service.spec;
-        let Some(mut new) = self.lookups.newest(old, ctx)? else { return Ok(Candidate::Unknown) };
-        let mut manifests = Manifests::new();
-        if image_of(&new) != image_of(old) {
-            let login = registry_auth::header_or_warn(ctx, image_of(old))?;
-            let hosts =
-                variants::hosts(self.nodes.iter(), &variants::task_nodes(&self.tasks, &service.id));
-            let client = ctx.client.with_registry_auth(login.as_deref());
-            let followed = variants::follow(&client, &mut new, old, &hosts).map_err(|error| {
-                let CliError::Daemon { message, .. } = error else { return error };
-                plain(format!("service {}: {message}\nNothing was updated.", old.name))
-            })?;
-            let Some(found) = followed else {
-                self.lookups.mark_failed(old);
-                return Ok(Candidate::Unknown);
-            };
-            manifests = found;
+        let unknown =
+            || Candidate::Held(format!("the lookup of the image of {} has failed", old.name));
+        let Some(mut new) = self.lookups.newest(old, ctx)? else { return Ok(unknown()) };
+        if image_of(&new) == image_of(old) {
+            return Ok(Candidate::Unchanged);
         }
+        let login = registry_auth::header_or_warn(ctx, image_of(old))?;
+        let hosts =
+            variants::hosts(self.nodes.iter(), &variants::task_nodes(&self.tasks, &service.id));
+        let client = ctx.client.with_registry_auth(login.as_deref());
+        let followed = variants::follow(&client, &mut new, old, &hosts).map_err(|error| {
+            let CliError::Daemon { message, .. } = error else { return error };
+            plain(format!("service {}: {message}\nNothing was updated.", old.name))
+        })?;
+        let Some(manifests) = followed else {
+            self.lookups.mark_failed(old);
+            return Ok(unknown());
+        };
         let project = self.before.services.iter().map(|it| &it.spec);
         Ok(if image_of(&new) == image_of(old) {
             Candidate::Unchanged
         } else if !self.args.retry && has_failed(project, image_of(&new), &manifests) {
-            Candidate::Failed
+            Candidate::Held(format!(
+                "the new image of {} has failed before; --retry tries it again",
+                old.name
+            ))
+        } else if !self.args.retry && variants::is_older(&client, image_of(&new), image_of(old)) {
+            Candidate::Held(format!(
+                "the tag of {} has gone back to an older image; --retry installs that",
+                old.name
+            ))
         } else {
             Candidate::New(Box::new(new), manifests)
         })
@@ -227,11 +233,8 @@ impl Planner<'_> {
             if !is_related || !self.is_selected(other) || self.skip_reason(other, ctx).is_some() {
                 continue;
             }
-            let name = &other.spec.name;
-            match self.candidate(other, ctx)? {
-                Candidate::Unknown => return Ok(Some(lookup_has_failed(name))),
-                Candidate::Failed => return Ok(Some(has_failed_before(name))),
-                Candidate::Unchanged | Candidate::New(..) => {}
+            if let Candidate::Held(reason) = self.candidate(other, ctx)? {
+                return Ok(Some(reason));
             }
         }
         Ok(None)
@@ -266,14 +269,6 @@ impl Planner<'_> {
         }
         Ok(true)
     }
-}
-
-fn has_failed_before(service: &str) -> String {
-    format!("the new image of {service} has failed before; --retry tries it again")
-}
-
-fn lookup_has_failed(service: &str) -> String {
-    format!("the lookup of the image of {service} has failed")
 }
 
 /// `ghcr.io/shop` and `2` for `ghcr.io/shop/worker:2`. An official image has no owner.

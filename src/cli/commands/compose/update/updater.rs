@@ -17,6 +17,7 @@ use crate::cli::deploy::spec::image_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::deploy::wait::{is_idle, wait_until_stopped};
 use crate::cli::error::{CliError, plain, report};
+use crate::cli::images::move_tags;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::standby::Standby;
 use crate::model::update_labels::{RestorePoints, UpdateLabels};
@@ -212,7 +213,7 @@ impl<'a> Updater<'a> {
             })?;
         }
         let updated = self.changes.iter().filter(|change| change.has_new_image());
-        images::move_tags(&updated.map(|change| image_of(&change.new)).collect(), &self.ctx);
+        move_tags(&updated.map(|change| image_of(&change.new)).collect(), &self.ctx);
         Ok(())
     }
 
@@ -298,7 +299,7 @@ impl<'a> Updater<'a> {
         result.map_err(|error| plain(format!("the rollback has failed: {error}")))?;
         let mut reverted = self.changes.iter().filter(|change| matches(change));
         let previous = reverted.clone().filter(|it| it.has_new_image()).map(|it| image_of(&it.old));
-        images::move_tags(&previous.collect(), &self.ctx);
+        move_tags(&previous.collect(), &self.ctx);
         reverted.try_for_each(|change| {
             edit_labels(&self.ctx.client, change.name(), &UpdateLabels::finish)
         })
