@@ -40,7 +40,7 @@ step_start() {
 }
 
 step_edit() {
-  edit=$((edit + 1))
+  edit=$((edit + 1)) edited_at=$EPOCHSECONDS
   write_files
   step_up
 }
@@ -120,17 +120,19 @@ step_power_cut_in_update() {
   complete_update
 }
 
-# The holder dies. The takeover announces the loss of the rows since the last round.
+# The holder dies. The takeover announces the loss of the writes since the last round, which may
+# include an edit of app.conf.
 step_takeover() {
-  local dead=$holder
+  local dead=$holder limit=$((EPOCHSECONDS - 30))
   board_off "$dead"
-  awk -v limit=$((EPOCHSECONDS - 30)) '$2 < limit' "$acknowledged" >"$acknowledged.kept"
+  awk -v limit=$limit '$2 < limit' "$acknowledged" >"$acknowledged.kept"
   holder=$((3 - dead)) home=$((3 - dead))
   # The other board refuses while it has not noticed the loss.
   WAIT_SECONDS=60 wait_for "the takeover" user 'skep takeover --force'
   grep -q 'lost' <<<"$output" || die "the takeover has announced no loss: $output"
   cat "$acknowledged.kept" >"$acknowledged"
   chore 'skep compose checkout --force shop; skep compose up -d; sync -f .'
+  ((edited_at < limit)) || chore "echo $edit >app.conf; sync app.conf; skep compose restart db"
   [ -n "${folders[home]:-}" ] || chore 'echo mine >notes.txt; sync -f .'
   folders[home]=$home
   boot "$dead"
