@@ -285,9 +285,17 @@ pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<
         Some(stored) => stored,
         None => store.distribution(&image, login.as_ref()).map(|it| (it.digest, it.variants))?,
     };
-    let created = match request.query.flag("created") {
-        true => store.created(&image.with_digest(digest), login.as_ref())?,
-        false => String::new(),
+    let tag = image.clone().without_digest();
+    let tagged = store
+        .tag_time(&tag)
+        .filter(|_| store.local_distribution(&tag).is_some_and(|it| it.digest == digest));
+    let created = match (
+        request.query.text("created"),
+        tagged.and_then(|it| jiff::Timestamp::from_second(it).ok()),
+    ) {
+        ("", _) => String::new(),
+        ("tagged", Some(time)) => time.to_string(),
+        _ => store.created(&image.with_digest(digest), login.as_ref())?,
     };
     let manifests = variants.iter().filter(|it| it.platform.os == "linux").map(|it| {
         PlatformManifest { platform: it.platform.to_string(), digest: it.manifest.to_string() }

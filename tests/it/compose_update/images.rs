@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{
-    FAILING_UPDATE, REGISTRY, UPDATE, assert_reports, project, push, release, start, version,
+    FAILING_UPDATE, REGISTRY, UPDATE, assert_reports, log, project, push, release, start, version,
 };
 use crate::compose::Project;
 use crate::node::Node;
@@ -41,11 +41,63 @@ fn a_tag_that_is_older_than_the_last_image_needs_a_request() {
 
     release_dated(&project, "web", 2);
     assert_reports(&project, 0, UPDATE, "has gone back to an older image");
-    assert_eq!(up("web"), "3");
+    project.node.ok(&["rmi", &format!("{REGISTRY}/web:3")]);
+    for line in ["pull", "down --rmi all"] {
+        project.ok(line);
+        assert_reports(&project, 0, "up -d", "has gone back to an older one");
+        assert_eq!(version(&project, "web"), "3", "{line}");
+    }
     project.ok(&format!("{UPDATE} --retry"));
     assert_eq!([up("web"), up("web:3")], ["2", "3"]);
+
     drop(registry);
-    assert_eq!(up("web"), "2");
+    project.ok("down");
+    project.write(&format!("\n  web: {{image: {REGISTRY}/web}}"));
+    assert_reports(&project, 1, "up -d", "accept that copy with '--pull never'");
+    project.ok("up -d --pull never");
+    assert_eq!(version(&project, "web"), "2");
+}
+
+#[test]
+fn a_return_to_latest_needs_no_build_dates() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web}");
+    release(&project, "web", 1, "");
+    project.ok("up -d");
+    for name in ["web:2", "web"] {
+        release(&project, name, 2, "");
+        project.write(&format!("\n  web: {{image: '{REGISTRY}/{name}'}}"));
+        project.ok("up -d");
+        assert_eq!(version(&project, "web"), "2", "{name}");
+    }
+}
+
+#[test]
+fn a_repaired_migration_takes_its_server_along_and_a_rollback_follows_down() {
+    let (cluster, _registry) = start(0);
+    let project = project(
+        &cluster,
+        "
+  web: {image: ~/web, depends_on: {job: {condition: service_completed_successfully}}}
+  job: {image: ~/web, volumes: ['./data:/data'], environment: {JOB: 1}, restart: 'no'}",
+    );
+    let script =
+        "if test $JOB; then echo job$V >>/data/log; test $V = 1 -o -e /data/ok$V; exit; fi";
+    release(&project, "web", 1, script);
+    project.ok("up -d");
+    release(&project, "web", 2, script);
+    assert_reports(&project, 1, FAILING_UPDATE, "The new images stay");
+    project.ok("down");
+    assert_reports(&project, 1, "update --rollback", "run 'skep compose create'");
+    ["create", "update --rollback --monitor 1", "up -d"].iter().for_each(|it| _ = project.ok(it));
+    assert_eq!((version(&project, "web"), log(&project).matches("job2").count()), ("1".into(), 1));
+
+    release(&project, "web", 3, script);
+    assert_reports(&project, 1, FAILING_UPDATE, "The new images stay");
+    fs::write(project.path("data/ok3"), "").unwrap();
+    project.ok("up -d");
+    assert_eq!(version(&project, "web"), "3");
+    assert_reports(&project, 0, "update --monitor 0", "Nothing to update");
 }
 
 #[test]
@@ -178,6 +230,10 @@ fn the_last_image_of_a_removed_service_outlasts_its_tag() {
     // A prune asks the manager what the automatic removal does.
     project.node.ok(&["image", "prune", "-f"]);
     project.node.ok(&["image", "inspect", &image]);
+    project.write("\n  other: *box");
+    project.ok("up -d");
+    project.node.ok(&["image", "prune", "-f"]);
+    project.node.fails(&["image", "inspect", &image]);
 }
 
 #[test]

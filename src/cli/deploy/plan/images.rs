@@ -63,7 +63,7 @@ impl<'a> Images<'a> {
         let name = image_of(spec).to_owned();
         let previous = previous.filter(|it| !desired.is_skipped && image_of(it).contains('@'));
         let (is_deployed, current) = (current.is_some(), current.or(previous));
-        let mut outdated = None;
+        let mut doubted = None;
         let current =
             current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
         let is_required = is_compose && !desired.is_built && !desired.is_skipped;
@@ -83,22 +83,23 @@ impl<'a> Images<'a> {
             if is_never || current.is_some() {
                 return check(spec, &(query + required));
             }
-            if !present.is_empty() && !self.lookups.contains_key(&name) {
+            if !present.is_empty() && self.lookups.get(&name).is_none_or(|it| it.1 != Lookup::Done)
+            {
                 let checked = check(spec, &query)?;
-                let (found, client) =
-                    (image_of(&checked.spec), ctx.client.with_registry_auth(auth));
+                let found = image_of(&checked.spec);
                 if found != name {
-                    // The file may go back to a tag such as `latest`, which was pulled long ago.
-                    if previous.is_none_or(|it| !is_older(&client, found, image_of(it))) {
-                        return Ok(checked);
+                    match previous
+                        .and_then(|it| Doubt::of(&ctx.client.with_registry_auth(auth), found, it))
+                    {
+                        None => return Ok(checked),
+                        Some(doubt) => doubted = Some((checked, doubt)),
                     }
-                    outdated = Some(checked);
                 }
             }
         }
         let lookup = self.look_up(ctx, &mut spec.task_template, name.clone(), auth)?;
-        if let Some(checked) = outdated.filter(|_| lookup != Lookup::Done) {
-            return Ok(checked);
+        if let Some((checked, doubt)) = doubted.filter(|_| lookup != Lookup::Done) {
+            return doubt.accept(&name, lookup).map(|()| checked);
         }
         // This node's copy of the tag may be older than the image of a removed service.
         if let Some(current) = current.filter(|_| lookup != Lookup::Done && !is_deployed) {
@@ -133,6 +134,40 @@ impl<'a> Images<'a> {
         let lookup = images::pin(ctx, template, true, auth)?;
         self.lookups.insert(name, (template.clone(), lookup));
         Ok(lookup)
+    }
+}
+
+/// Why the registry is asked although the cluster has an image under the service's new tag.
+#[derive(Clone, Copy)]
+struct Doubt {
+    /// The tag may have been pulled long before the service's last image.
+    is_latest: bool,
+    is_older: bool,
+}
+
+impl Doubt {
+    fn of(client: &Client, found: &str, previous: &ServiceSpec) -> Option<Self> {
+        let last = image_of(previous);
+        if found.rsplit('@').next() == last.rsplit('@').next() {
+            return None;
+        }
+        let doubt = Self {
+            is_latest: strip_digest(found).ends_with(":latest"),
+            is_older: is_older(client, found, last),
+        };
+        (doubt.is_latest || doubt.is_older).then_some(doubt)
+    }
+
+    /// Without the registry's response. A version in the file is the user's request for an older image.
+    fn accept(self, name: &str, lookup: Lookup) -> Result<(), CliError> {
+        if !(self.is_latest && self.is_older && lookup == Lookup::Failed) {
+            return Ok(());
+        }
+        let message = format!(
+            "the cluster's copy of {name} is older than the image that the service last ran, and the \
+             registry has failed: try later, or accept that copy with '--pull never'"
+        );
+        Err(CliError::Daemon { status: 409, message, code: <_>::default() })
     }
 }
 

@@ -52,8 +52,27 @@ pub(crate) fn has_failed<'a>(
     services.into_iter().any(|it| it.update_labels().has_failed_with(image, manifests))
 }
 
+/// A dependency that an unfinished update has taken from the image of `service` to a new one. The
+/// service follows it, because it must not start its old image on data that the new one has migrated.
+fn updated_relative<'a>(
+    project: &[&'a ServiceSpec],
+    service: &ServiceSpec,
+    desired: &Wanted,
+) -> Option<&'a ServiceSpec> {
+    let is_ahead = |it: &&ServiceSpec| {
+        desired.depends_on.iter().any(|dependency| dependency.service == it.name)
+            && image_of(it) != image_of(service)
+            && it.update_labels().previous_image.as_deref() == Some(image_of(service))
+    };
+    project
+        .iter()
+        .copied()
+        .find(is_ahead)
+        .filter(|_| service.name == desired.spec.name && !service.update_labels().is_unfinished())
+}
+
 /// Selects the service's platform. While the file names the same image, the service does not move to a
-/// failed one, and keeps its labels with its digest. `pinned` has the image that it would otherwise get.
+/// failed or an older one, and keeps its labels with its digest. `pinned` has the image that it would otherwise get.
 pub(crate) fn keep(
     mut pinned: ServiceCheck,
     desired: &Wanted,
@@ -79,16 +98,30 @@ pub(crate) fn keep(
         )?;
     }
     if let Some(previous) = previous.filter(|it| has_same_name(it, &spec)) {
-        if image_of(previous) != image_of(&spec)
-            && has_failed(project(&spec, cluster), image_of(&spec), &manifests)
-        {
-            copy_pin(&mut spec.task_template, &previous.task_template);
-            warnings.push(format!(
-                "service {} keeps its image, because the newer one has failed: 'skep compose -p {} \
-                 update --retry' tries it again",
-                spec.name,
-                stack_of(&spec.labels).unwrap_or_default()
-            ));
+        let project = project(&spec, cluster);
+        if let Some(ahead) = updated_relative(&project, previous, desired) {
+            copy_pin(&mut spec.task_template, &ahead.task_template);
+            state = previous.update_labels();
+            state.previous_image = Some(image_of(previous).to_owned());
+            state.previous_platforms =
+                previous.task_template.placement.clone().unwrap_or_default().platforms;
+        } else if image_of(previous) != image_of(&spec) {
+            let is_pulled =
+                !desired.is_built && !desired.is_skipped && image_of(previous).contains('@');
+            let refusal = match has_failed(project, image_of(&spec), &manifests) {
+                true => Some(("the newer one has failed", "tries it again")),
+                false => (is_pulled
+                    && variants::is_older(client, image_of(&spec), image_of(previous)))
+                .then_some(("its tag has gone back to an older one", "installs that")),
+            };
+            if let Some((cause, effect)) = refusal {
+                copy_pin(&mut spec.task_template, &previous.task_template);
+                warnings.push(format!(
+                    "service {} keeps its image, because {cause}: 'skep compose -p {} update --retry' {effect}",
+                    spec.name,
+                    stack_of(&spec.labels).unwrap_or_default()
+                ));
+            }
         }
         if previous.name == spec.name && image_of(previous) == image_of(&spec) {
             state = previous.update_labels();

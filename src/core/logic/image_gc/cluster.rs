@@ -3,15 +3,16 @@
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::NodeId;
 use crate::logic::manager::io::View;
+use crate::model::compose_labels::PROJECT;
 use crate::model::image::collection::{ImageNames, ImageUses};
 use crate::model::image::digest::Digest;
 use crate::model::image::inventory::{HeldImage, Inventory};
 use crate::model::image::reference::Reference;
-use crate::model::project_record::{ProjectRecord, RemovedService};
+use crate::model::project_record::ProjectRecord;
 use crate::model::update_labels::PREVIOUS_IMAGE;
 
 /// The IDs of the `images` that the current or previous spec of a service refers to, and of
-/// those without a tag that a removed service needs. With a tag, only disk pressure removes them.
+/// those without a tag that a project needs after `down`. With a tag, only disk pressure removes them.
 #[must_use]
 pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
     let (mut digests, mut tags) = (BTreeSet::new(), BTreeSet::new());
@@ -29,11 +30,19 @@ pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
         }
     }
     let mut recorded = BTreeSet::new();
-    for record in view.projects.iter().flat_map(|it| ProjectRecord::decode(&it.payload)) {
-        let is_removed = |old: &&RemovedService| {
-            view.services.iter().all(|it| it.spec.name.as_str() != old.name)
-        };
-        for old in record.removed.iter().filter(is_removed) {
+    // A project that is up no longer needs the images of the services that have left its file.
+    let is_down = |project: &String| {
+        view.services
+            .iter()
+            .all(|it| it.spec.labels.get(PROJECT) != Some(project) || it.spec.kind().is_one_off())
+    };
+    for record in view
+        .projects
+        .iter()
+        .filter(|it| is_down(&it.name))
+        .flat_map(|it| ProjectRecord::decode(&it.payload))
+    {
+        for old in &record.removed {
             let names = old.labels.get(PREVIOUS_IMAGE).into_iter().chain([&old.image]);
             recorded.extend(names.filter_map(|it| Reference::parse(it).ok()?.digest()));
         }

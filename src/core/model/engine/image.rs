@@ -118,7 +118,8 @@ engine! {
             manifests: Vec<PlatformManifest>,
         }
         omit {
-            /// With `created=1`: when the manifest for this node's platform was built.
+            /// With `created=built`: when the manifest for this node's platform was built. With
+            /// `created=tagged`: when the user gave it the tag instead, if that is so.
             created: String,
         }
     }

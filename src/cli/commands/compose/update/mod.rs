@@ -26,7 +26,9 @@ use self::plan::UpdatePlan;
 use self::updater::Updater;
 use crate::cli::args::compose::Update;
 use crate::cli::client::data::feature_level;
+use crate::cli::client::standbys;
 use crate::cli::context::Context;
+use crate::cli::deploy::cluster::removed_services;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
@@ -41,6 +43,7 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
     let _lock = lock(&project.name, ctx)?;
     let mut before = fetch(&project.name, ctx)?;
     repaired::finish(args, &mut before, &mut ctx.for_progress())?;
+    check_not_down(args, &project.name, &before.services, ctx)?;
     check_request(args, &project.name, &before.services)?;
     if feature_level(&ctx.client)? < LEVEL {
         return Err(plain(
@@ -50,7 +53,7 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
     if undo_interrupted(args, &project.name, &before, ctx)? {
         before = fetch(&project.name, ctx)?;
     }
-    check_unfinished(args, &project.name, &before.services)?;
+    check_unfinished(args, &project.name, &before.services, ctx)?;
     let UpdatePlan { changes, failed_lookups } = plan::plan(args, &project.name, &before, ctx)?;
     let result = if changes.is_empty() { "nothing was" } else { "not all services were" };
     if !changes.is_empty() {
@@ -112,6 +115,27 @@ fn undo_interrupted(
     Updater::new(args, project, before, changes, ctx.for_progress())?.run_rollback().map(|()| true)
 }
 
+/// The usual advice, `up`, would run the image of the unfinished update again.
+fn check_not_down(
+    args: &Update,
+    project: &str,
+    services: &[Service],
+    ctx: &Context,
+) -> Result<(), CliError> {
+    if args.rollback
+        && services.is_empty()
+        && removed_services(&ctx.client, project)?
+            .iter()
+            .any(|it| it.update_labels().is_unfinished())
+    {
+        return Err(plain(format!(
+            "project {project} is down: run 'skep compose create', which starts nothing, then this \
+             command, and then 'skep compose up -d'"
+        )));
+    }
+    Ok(())
+}
+
 fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(), CliError> {
     if args.rollback && (args.retry || args.dry_run || !args.services.is_empty()) {
         return Err(plain(
@@ -136,8 +160,13 @@ fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(
     Ok(())
 }
 
-fn check_unfinished(args: &Update, project: &str, services: &[Service]) -> Result<(), CliError> {
-    match choices(args, project, services) {
+fn check_unfinished(
+    args: &Update,
+    project: &str,
+    services: &[Service],
+    ctx: &Context,
+) -> Result<(), CliError> {
+    match choices(args, project, services, ctx) {
         None if args.rollback => Err(plain(format!(
             "project {project} has no unfinished update: to undo a finished one, put the older \
              tag or digest in the file, and run 'skep compose up -d'"
@@ -156,7 +185,7 @@ fn is_unfinished(service: &Service) -> bool {
 }
 
 /// The commands that end an unfinished update, if there is one.
-fn choices(args: &Update, project: &str, services: &[Service]) -> Option<String> {
+fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) -> Option<String> {
     let unfinished = services.iter().filter(|service| is_unfinished(service));
     let names: Vec<&str> = unfinished.map(|service| service.spec.name.as_str()).collect();
     if names.is_empty() {
@@ -171,8 +200,13 @@ fn choices(args: &Update, project: &str, services: &[Service]) -> Option<String>
         names.join(", ")
     );
     let points =
-        services.iter().flat_map(|it| it.spec.update_labels().restore_points.into_values());
-    if let Some(time) = points.min() {
+        Vec::from_iter(services.iter().flat_map(|it| it.spec.update_labels().restore_points));
+    // A promotion deletes the restore points, and gives the standby another ID.
+    let standbys = standbys::fetch(&ctx.client);
+    let is_kept = |id: &String| standbys.iter().all(|all| all.iter().any(|it| it.id == *id));
+    if let Some(time) =
+        points.iter().map(|it| &it.1).min().filter(|_| points.iter().all(|it| is_kept(&it.0)))
+    {
         text += &format!(
             "\nReturn to the previous images and data, and lose the writes since {time}:\n  \
              {command} update --rollback --restore-data"

@@ -82,7 +82,7 @@ impl<'a> Updater<'a> {
     /// Prints the choices if the update is unfinished, and sets the exit status.
     fn fail(&mut self) -> Result<(), CliError> {
         let services: Vec<Service> = cluster::list(&self.ctx.client, "/services", self.project)?;
-        if let Some(text) = choices(self.args, self.project, &services) {
+        if let Some(text) = choices(self.args, self.project, &services, &self.ctx) {
             self.ctx.print_error(&text)?;
         }
         Err(CliError::Status(if monitor::is_interrupted() { INTERRUPTED } else { 1 }))
