@@ -6,9 +6,8 @@
 //! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
 //! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
 
-use super::variants::is_older;
 use crate::base::collections::BTreeMap;
-use crate::cli::client::Client;
+use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
 use crate::cli::deploy::options::DeployOptions;
 use crate::cli::deploy::spec::{container, image_of};
@@ -16,7 +15,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::images::{self, Lookup};
 use crate::cli::output::age::now_micros;
 use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
-use crate::model::engine::image::ImageInspect;
+use crate::model::engine::image::{ImageInspect, ImageVariants};
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
 use crate::model::image::reference::strip_digest;
@@ -135,6 +134,19 @@ impl<'a> Images<'a> {
         self.lookups.insert(name, (template.clone(), lookup));
         Ok(lookup)
     }
+}
+
+/// Whether the pinned `image` is known to have been built before `other`. It counts as new from the
+/// time at which the user has given it its tag on this node.
+pub(crate) fn is_older(client: &Client, image: &str, other: &str) -> bool {
+    let created = |name: &str, kind: &str| {
+        let path = format!("/skep/image-variants?created={kind}&image={}", encode(name));
+        let time: jiff::Timestamp =
+            client.get::<ImageVariants>(&path).ok()?.created.parse().ok()?;
+        // A reproducible build has the time 0 or 1.
+        Some(time.as_second()).filter(|it| *it > 1)
+    };
+    created(image, "tagged").is_some_and(|time| Some(time) < created(other, "built"))
 }
 
 /// Why the registry is asked although the cluster has an image under the service's new tag.

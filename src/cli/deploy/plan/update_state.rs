@@ -1,6 +1,7 @@
 //! Carries a service's image and the state of `compose update` through `compose up`, also after `down`.
 
 use super::images::Check;
+use super::images::is_older;
 use super::variants::{self, Manifests, has_same_name};
 use crate::cli::client::Client;
 use crate::cli::deploy::cluster::Cluster;
@@ -110,9 +111,8 @@ pub(crate) fn keep(
                 !desired.is_built && !desired.is_skipped && image_of(previous).contains('@');
             let refusal = match has_failed(project, image_of(&spec), &manifests) {
                 true => Some(("the newer one has failed", "tries it again")),
-                false => (is_pulled
-                    && variants::is_older(client, image_of(&spec), image_of(previous)))
-                .then_some(("its tag has gone back to an older one", "installs that")),
+                false => (is_pulled && is_older(client, image_of(&spec), image_of(previous)))
+                    .then_some(("its tag has gone back to an older one", "installs that")),
             };
             if let Some((cause, effect)) = refusal {
                 copy_pin(&mut spec.task_template, &previous.task_template);

@@ -91,19 +91,6 @@ impl Image {
     }
 }
 
-/// Whether the pinned `image` is known to have been built before `other`. It counts as new from the
-/// time at which the user has given it its tag on this node.
-pub(crate) fn is_older(client: &Client, image: &str, other: &str) -> bool {
-    let created = |name: &str, kind: &str| {
-        let path = format!("/skep/image-variants?created={kind}&image={}", encode(name));
-        let time: jiff::Timestamp =
-            client.get::<ImageVariants>(&path).ok()?.created.parse().ok()?;
-        // A reproducible build has the time 0 or 1.
-        Some(time.as_second()).filter(|it| *it > 1)
-    };
-    created(image, "tagged").is_some_and(|time| Some(time) < created(other, "built"))
-}
-
 /// The manifest of `tag` for `platform`, as `NAME:TAG@DIGEST`, if a node of the platform `host` would
 /// pull another one.
 pub(crate) fn manifest_for(

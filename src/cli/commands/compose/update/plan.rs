@@ -9,6 +9,7 @@ use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::cluster;
+use crate::cli::deploy::plan::images::is_older;
 use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
 use crate::cli::deploy::plan::services::{ServicePlan, deployed_checksum};
 use crate::cli::deploy::plan::update_state::has_failed;
@@ -202,7 +203,7 @@ impl Planner<'_> {
                 "the new image of {} has failed before; --retry tries it again",
                 old.name
             ))
-        } else if !self.args.retry && variants::is_older(&client, image_of(&new), image_of(old)) {
+        } else if !self.args.retry && is_older(&client, image_of(&new), image_of(old)) {
             Candidate::Held(format!(
                 "the tag of {} has gone back to an older image; --retry installs that",
                 old.name
