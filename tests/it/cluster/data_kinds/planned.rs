@@ -225,6 +225,17 @@ fn a_bind_on_the_mount_of_the_data_root_is_renamed_into_the_copy() {
 }
 
 #[test]
+fn a_switchover_of_a_stopped_service_reuses_the_old_files() {
+    let site = Site::new(2);
+    site.up(SAVER);
+    site.run(&format!("{ADD} ./data"));
+    site.run("compose stop");
+    site.run("volume move ./data pi2");
+    let entries = fs::read_dir(site.path(PI1, "~/app")).unwrap();
+    assert_eq!(Vec::from_iter(entries.map(|it| it.unwrap().file_name())), ["compose.yaml"]);
+}
+
+#[test]
 fn a_switchover_to_a_copy_that_differs_is_refused_before_anything_stops() {
     let site = Site::new(2);
     site.put(PI1, "~/app/data/table", "intact");

@@ -91,6 +91,9 @@ impl Volumes {
         request: &NodeRequest,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
+        // The claims have arrived before the files. The old holder waits for their generation, which
+        // no task stores while the services are stopped.
+        self.persist_claims();
         let replica = Replica::open(self.replica_dir(&request.name))?;
         if !replica.has_history_for(request.id) {
             return Err(PassError::Failed("the history no longer exists".to_owned()));
