@@ -28,6 +28,7 @@ use crate::logic::store::Store;
 use crate::logic::{codec, raft, template};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::wire;
+use crate::model::engine::project_backup::Manifest;
 use crate::model::image::reference::Reference;
 use crate::model::network::Subnet;
 use crate::model::node::Node;
@@ -48,6 +49,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("gossip", crate::host::gossip::fuzz::gossip),
     ("http", crate::api::front::fuzz::http),
     ("json", json),
+    ("manifest", manifest),
     ("rpc", rpc),
     ("tar", tar),
     ("template", templates),
@@ -63,6 +65,21 @@ fn arp(packet: &[u8]) {
         arp::decode(address, packet)
     {
         assert_eq!(arp::decode(address, &arp::encode(address, from, kind, rank)), Some(decoded));
+    }
+}
+
+/// The manifest of a project's backup. The input gets a valid checksum.
+fn manifest(bytes: &[u8]) {
+    black_box(Manifest::decode(bytes).is_ok());
+    let text = format!("{{\"Checksum\": \"00000000\",{}", String::from_utf8_lossy(bytes));
+    let text = text.replacen("00000000", &format!("{:08x}", crc32fast::hash(text.as_bytes())), 1);
+    if let Ok(decoded) = Manifest::decode(text.as_bytes()) {
+        assert!(
+            decoded
+                .archives()
+                .all(|it| Path::new(&it.file).file_name().is_some_and(|name| name == &*it.file))
+        );
+        assert!(Manifest::decode(decoded.encode().as_bytes()).is_ok());
     }
 }
 

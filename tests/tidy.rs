@@ -103,6 +103,9 @@ const APPLY_LAYERS: &[&str] =
     &["addresses", "rollout", "stop", "volumes", "standbys", "project_files", "files", "hooks"];
 
 const COMPOSE_LAYERS: &[&str] = &[
+    "backup",
+    "relocate",
+    "standby",
     "up",
     "run",
     "update",

@@ -197,7 +197,7 @@ routes! {
     /// `POST /skep/pinned-tag`, which Docker does not have
     PinnedTag: Peer,
     /// `/images/{name}/get`, or `/images/get`
-    ImageSave(Option<&'a str>): Full,
+    ImageSave(Option<&'a str>): Peer,
     /// `DELETE /images/{name}`
     ImageRemove(&'a str): Peer,
     /// `/distribution/{name}/json`
@@ -263,6 +263,12 @@ routes! {
     RemovedServices: Full,
     /// `DELETE /skep/removed-services`
     RemovedServicesForget: Full,
+    /// `GET /skep/project`, which Docker does not have
+    Project: Full,
+    /// `POST /skep/project`
+    ProjectUpdate: Full,
+    /// `POST /skep/project-standby`, which Docker does not have
+    ProjectStandbyAdd: Full,
     /// A Docker endpoint that skep does not implement.
     Unimplemented: Full,
     /// An unknown path.
@@ -349,6 +355,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "standbys") => Route::Standbys,
         ("skep", "restore-points") => Route::RestorePoints,
         ("skep", "detached-copies") => Route::DetachedCopies,
+        ("skep", "project") => Route::Project,
         ("skep", "project-files") => Route::ProjectFiles,
         ("skep", "image-variants") => Route::ImageVariants,
         ("skep", "removed-services") => Route::RemovedServices,
@@ -416,6 +423,8 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "standbys") => Route::StandbyAdd,
         ("skep", "restore-points") => Route::RestorePointCopy,
         ("skep", "detached-copies") => Route::DetachedCopyChange,
+        ("skep", "project") => Route::ProjectUpdate,
+        ("skep", "project-standby") => Route::ProjectStandbyAdd,
         ("skep", "project-files") => Route::ProjectFilesUpdate,
         ("skep", "pinned-tag") => Route::PinnedTag,
         ("skep", "takeover-plan") => Route::TakeoverPlan,

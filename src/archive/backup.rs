@@ -13,7 +13,7 @@
 use std::fs::File;
 use std::io::{self, Chain, Cursor, Read, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::error::{ArchiveError, Result};
 use super::extract::{Extracted, extract_exactly};
@@ -34,17 +34,18 @@ const HEADER_BYTES: u64 = 3 * BLOCK as u64;
 pub(crate) struct Backup(Checksummed<Chain<Cursor<Vec<u8>>, Packer>>);
 
 impl Backup {
-    /// `name` is `.` for a directory, or else the name of the single file.
-    pub(crate) fn new(root: File, name: &[u8]) -> Result<Self> {
-        Ok(Self(Checksummed::new(
-            Cursor::new(header::backup_mark()).chain(Packer::exact(root, name)?),
-        )))
+    /// `name` is `.` for a directory, or else the name of the single file. `skipped` has the paths of
+    /// the entries to leave out, such as `./data`.
+    pub(crate) fn new(root: File, name: &[u8], skipped: Vec<PathBuf>) -> Result<Self> {
+        let packer = Packer::exact(root, name)?.without(skipped);
+        Ok(Self(Checksummed::new(Cursor::new(header::backup_mark()).chain(packer))))
     }
 
-    /// Estimates the size of the backup of `directory`. Skips what it cannot read.
-    pub(crate) fn estimate(directory: &Path) -> u64 {
+    /// Estimates the size of the backup of `directory`, without these absolute paths and without what
+    /// it cannot read.
+    pub(crate) fn estimate(directory: &Path, skipped: &[PathBuf]) -> u64 {
         let file = directory.metadata().ok().filter(|it| it.is_file());
-        estimate(directory, DEPTH_MAX) + file.map_or(0, |it| it.len())
+        estimate(directory, skipped, DEPTH_MAX) + file.map_or(0, |it| it.len())
     }
 
     /// The end marker and the checksum.
@@ -61,12 +62,13 @@ impl Read for Backup {
     }
 }
 
-fn estimate(directory: &Path, depth: usize) -> u64 {
+fn estimate(directory: &Path, skipped: &[PathBuf], depth: usize) -> u64 {
     let mut bytes = HEADER_BYTES;
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
-        let Ok(metadata) = entry.metadata() else { continue };
+        let metadata = entry.metadata().ok().filter(|_| !skipped.contains(&entry.path()));
+        let Some(metadata) = metadata else { continue };
         bytes = bytes.saturating_add(if metadata.is_dir() && depth > 0 {
-            estimate(&entry.path(), depth - 1)
+            estimate(&entry.path(), skipped, depth - 1)
         } else {
             let stored = metadata.len().min(metadata.blocks().saturating_mul(512));
             HEADER_BYTES + stored / metadata.nlink().max(1)

@@ -9,6 +9,7 @@ use std::fs::{File, Metadata, ReadDir};
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Take};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::PathBuf;
 
 use rustix::fs::{major, minor};
 
@@ -39,6 +40,8 @@ pub(crate) struct Packer {
     /// Keeps holes and more attributes, and leaves the end marker to the caller.
     is_exact: bool,
     is_finished: bool,
+    /// The paths in the archive that it leaves out.
+    skipped: Vec<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -70,6 +73,10 @@ impl Packer {
         Self::start(file, name, true)
     }
 
+    pub(super) fn without(self, skipped: Vec<PathBuf>) -> Self {
+        Self { skipped, ..self }
+    }
+
     fn start(file: File, name: &[u8], is_exact: bool) -> Result<Self> {
         let mut packer = Self {
             pending: Cursor::default(),
@@ -79,6 +86,7 @@ impl Packer {
             links_bytes: 0,
             is_exact,
             is_finished: false,
+            skipped: Vec::new(),
         };
         if !packer.add(file, name).map_err(|error| ArchiveError::file("archive", name, error))? {
             return Err(ArchiveError::refused("archive", name, "it is a socket"));
@@ -96,6 +104,9 @@ impl Packer {
             let listed = listed.map_err(|e| ArchiveError::file("list", &directory.path, e))?;
             let name = listed.file_name();
             let path = [&directory.path, name.as_bytes()].concat();
+            if self.skipped.iter().any(|it| it.as_os_str().as_bytes() == path) {
+                continue;
+            }
             let added = match tree::open_child(&directory.file, name.as_bytes()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.and_then(|file| self.add(file, &path)),

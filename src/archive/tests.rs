@@ -42,7 +42,8 @@ impl Scratch {
         for (index, content) in files.iter().enumerate() {
             fs::write(self.0.join("root").join(index.to_string()), content).unwrap();
         }
-        let (mut backup, mut bytes) = (Backup::new(self.root(), b".").unwrap(), Vec::new());
+        let (mut backup, mut bytes) =
+            (Backup::new(self.root(), b".", Vec::new()).unwrap(), Vec::new());
         backup.read_to_end(&mut bytes).unwrap();
         [bytes, backup.trailer()].concat()
     }
@@ -161,8 +162,10 @@ fn a_backup_that_is_cut_after_any_block_ends_inside_an_entry() {
     let scratch = Scratch::new("cut");
     fs::write(scratch.0.join("root/f"), [1; 1_500]).unwrap();
     File::create(scratch.0.join("root/sparse")).unwrap().set_len(1 << 20).unwrap();
-    let (mut backup, mut bytes) =
-        (Backup::new(File::open(scratch.0.join("root")).unwrap(), b".").unwrap(), Vec::new());
+    let (mut backup, mut bytes) = (
+        Backup::new(File::open(scratch.0.join("root")).unwrap(), b".", Vec::new()).unwrap(),
+        Vec::new(),
+    );
     backup.read_to_end(&mut bytes).unwrap();
     for length in (0..=bytes.len()).step_by(reader::BLOCK) {
         let mut copy = Vec::new();

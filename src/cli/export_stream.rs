@@ -51,7 +51,8 @@ impl<R: Read> Read for ExportStream<R> {
                 io::Error::other(format!("lost the connection to the volume's node: {error}"))
             })?;
             match frame {
-                None => return Ok(0),
+                // The next archive of the response follows the separator.
+                None | Some((StdStream::Stdin, _)) => return Ok(0),
                 Some((StdStream::Stdout, data)) => {
                     self.received += data.len() as u64;
                     self.frame = Cursor::new(data);
@@ -60,7 +61,7 @@ impl<R: Read> Read for ExportStream<R> {
                 Some((StdStream::SystemError, text)) => {
                     return Err(io::Error::other(String::from_utf8_lossy(&text).into_owned()));
                 }
-                Some((StdStream::Stderr | StdStream::Stdin, text)) => {
+                Some((StdStream::Stderr, text)) => {
                     self.bar.clear();
                     error_line(&String::from_utf8_lossy(&text)).map_err(io::Error::other)?;
                 }

@@ -26,7 +26,7 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 34] = [
+pub(crate) static PAGES: [Page; 35] = [
     page!("first-cluster"),
     page!("two-machines"),
     page!("https"),
@@ -45,6 +45,7 @@ pub(crate) static PAGES: [Page; 34] = [
     page!("from-compose"),
     page!("compose-files"),
     page!("updates"),
+    page!("projects"),
     page!("stacks"),
     page!("sidecars"),
     page!("schedules"),

@@ -87,6 +87,13 @@ pub(super) fn references<'a>(service: &'a Node, section: &str) -> Vec<(&'a str, 
     sources.chain(service.entries_at(section)).collect()
 }
 
+pub(crate) fn resolve_path(directory: &Path, home: Option<&String>, text: &str) -> PathBuf {
+    super::translate::clean(&match Path::new(text).strip_prefix("~").ok().zip(home) {
+        Some((rest, home)) => Path::new(home).join(rest),
+        None => directory.join(text),
+    })
+}
+
 /// `names`, and all that they lead to through `next`.
 pub(crate) fn closure(
     mut names: Vec<String>,
@@ -131,17 +138,18 @@ impl Project {
         }
     }
 
+    /// The absolute path of one in the file.
+    pub(crate) fn resolve(&self, text: &str) -> PathBuf {
+        resolve_path(&self.directory, self.environment.get("HOME"), text)
+    }
+
     /// Makes the paths of binds, build contexts, secrets and configs absolute.
     pub(crate) fn resolve_paths(&mut self) {
-        let home = self.environment.get("HOME");
+        let (directory, home) = (&self.directory, self.environment.get("HOME"));
         let mut resolve = |node: &mut Node| {
             let is_local = |it: &&str| !it.contains(':') && !it.starts_with(['$', '{']);
             let Some(text) = node.as_str().filter(is_local) else { return };
-            let path = match Path::new(text).strip_prefix("~").ok().zip(home) {
-                Some((rest, home)) => Path::new(home).join(rest),
-                None => self.directory.join(text),
-            };
-            node.value = Value::String(super::translate::clean(&path).display().to_string());
+            node.value = Value::String(resolve_path(directory, home, text).display().to_string());
         };
         self.root.visit_mut(&["services", "*", "build", "context"], &mut resolve);
         self.root.visit_mut(&["secrets", "*", "file"], &mut resolve);

@@ -13,7 +13,7 @@
 #   DURATION=120             seconds of each pgbench run; five times that for large
 #   ROUNDS=10                the run with a standby continues until this many rounds have finished
 #   INTERVAL=10              seconds between rounds under pgbench; skep's default is 60
-#   PAUSE=250ms              --max-pause under pgbench; this is skep's default
+#   PAUSE=250ms              --max-pause under pgbench
 #   LONG_PAUSE=20s           --max-pause of a second run, if rounds do not finish in the first
 set -euo pipefail
 shopt -s inherit_errexit

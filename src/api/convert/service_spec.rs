@@ -293,7 +293,7 @@ fn restart(policy: &task_json::RestartPolicy) -> Result<RestartPolicy, ApiError>
     })
 }
 
-fn placement(input: task_json::Placement) -> Result<Placement, ApiError> {
+pub(crate) fn placement(input: task_json::Placement) -> Result<Placement, ApiError> {
     let mut spread = Vec::new();
     for preference in input.preferences {
         let Some(over) = preference.spread else {

@@ -8,6 +8,8 @@ use crate::daemon::engine::Engine;
 use crate::daemon::engine::diagnosis::Diagnosis;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::SwarmState;
+use crate::logic::data::Catalog;
+use crate::logic::project;
 use crate::logic::volume_usage::problems;
 use crate::model::engine::diagnosis::{Member, Membership};
 use crate::model::node::{Node, NodeState};
@@ -64,6 +66,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         members: view.nodes.iter().map(member).collect(),
         service_warnings: problems::lines(&view),
         standbys: super::standby::all(engine, &view),
+        projects: Catalog::with_view(&view, project::notices),
     }))
 }
 

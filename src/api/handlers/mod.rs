@@ -20,6 +20,7 @@ mod network;
 mod node;
 mod payload;
 pub(super) mod present_image;
+mod project;
 mod project_files;
 mod project_record;
 mod prune;
@@ -83,6 +84,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::RestoreStatus => backup::status(engine),
         Route::TakeoverPlan => backup::plan_takeover(engine, request),
         Route::ProjectFiles => project_files::get(engine, request),
+        Route::Project => project::state(engine, request),
+        Route::ProjectUpdate => project::update(engine, request),
+        Route::ProjectStandbyAdd => project::add_standby(engine, request),
         Route::RemovedServices => project_record::list(engine, request),
         Route::RemovedServicesForget => project_record::forget(engine, request),
         Route::ProjectFilesUpdate => project_files::set(engine, request),

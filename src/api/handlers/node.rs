@@ -1,5 +1,6 @@
 //! Node endpoints: list, inspect, update, remove.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::api::convert;
@@ -155,7 +156,6 @@ pub(super) fn retry_while_reconnecting<T>(
     engine: &dyn Engine,
     attempt: &dyn Fn(&View) -> Result<T, ApiError>,
 ) -> Result<T, ApiError> {
-    let is_reconnecting = |view: &View| view.nodes.iter().any(|it| it.1 == NodeState::Unknown);
     let start = Instant::now();
     loop {
         let view = engine.view()?;
@@ -168,6 +168,25 @@ pub(super) fn retry_while_reconnecting<T>(
         }
         std::thread::sleep(RECONNECT_POLL_INTERVAL);
     }
+}
+
+/// The current view. If `waits`, first gives the nodes that are reconnecting the same time.
+pub(super) fn view_after_reconnects(
+    engine: &dyn Engine,
+    waits: bool,
+) -> Result<Arc<View>, ApiError> {
+    let start = Instant::now();
+    loop {
+        let view = engine.view()?;
+        if !waits || !is_reconnecting(&view) || start.elapsed() >= RECONNECT_WAIT_MAX {
+            return Ok(view);
+        }
+        std::thread::sleep(RECONNECT_POLL_INTERVAL);
+    }
+}
+
+fn is_reconnecting(view: &View) -> bool {
+    view.nodes.iter().any(|it| it.1 == NodeState::Unknown)
 }
 
 /// Resolves `name_or_id` to a node. A host that rejoins leaves a Down node with the same name, so a name

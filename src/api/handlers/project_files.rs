@@ -5,8 +5,9 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::engine::Engine;
-use crate::logic::manager::io::Command;
+use crate::logic::manager::io::{Command, View};
 use crate::model::engine::project::{PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
+use crate::model::project_record::Folder;
 
 /// `GET /skep/project-files?name=NAME`. Without a name, it lists the projects.
 pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
@@ -34,7 +35,12 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
         return Err(ApiError::invalid("the name of a project must have 1 to 255 bytes"));
     }
     let payload = serde_json::to_vec(&project).map_err(|it| ApiError::invalid(it.to_string()))?;
-    let command = match view.project_files.iter().find(|it| it.name == name) {
+    let old = view.project_files.iter().find(|it| it.name == name);
+    if !project.files.is_empty() {
+        let old = old.and_then(|it| crate::api::request::decode_json(&it.payload).ok());
+        record_folder(engine, &view, &name, &project, old.as_ref())?;
+    }
+    let command = match old {
         old if project.files.is_empty() => old.map(|it| Command::RemoveResource { id: it.id }),
         Some(old) if old.payload == payload => None,
         None if view.project_files.len() >= PROJECTS_MAX => {
@@ -50,4 +56,34 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
     };
     command.map(|it| engine.command(it)).transpose()?;
     Ok(Reply::empty(204))
+}
+
+/// `old` has the files that were stored until now.
+fn record_folder(
+    engine: &dyn Engine,
+    view: &View,
+    name: &str,
+    new: &ProjectFiles,
+    old: Option<&ProjectFiles>,
+) -> Result<(), ApiError> {
+    // The client may be on another machine.
+    let status = engine.volume_data().and_then(|it| it.status(&new.directory, false, false));
+    let own = view
+        .nodes
+        .iter()
+        .find(|it| Some(it.0.id) == view.node && status.as_ref().is_ok_and(|it| it.exists));
+    let folder = |files: &ProjectFiles, node| Folder {
+        node,
+        path: files.directory.clone(),
+        checksum: files.checksum(),
+    };
+    super::project_record::edit(engine, name, &|record| {
+        if record.folders.is_empty() {
+            record.folders.extend(old.map(|it| folder(it, None)));
+        }
+        record.add_folder(folder(new, own.map(|it| it.0.id)));
+        if let Some((node, _)) = own.filter(|_| record.home.is_empty()) {
+            record.home = node.display_name();
+        }
+    })
 }

@@ -1,21 +1,26 @@
-//! Serves the record of a Compose project to the CLI.
+//! Reads and changes the record of a Compose project.
 
 use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::engine::Engine;
-use crate::logic::manager::io::{Command, View};
+use crate::daemon::error::RequestError;
+use crate::logic::manager::io::{Command, CommandError, View};
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::task::TaskSpec;
-use crate::model::project_record::{ProjectRecord, RemovedService};
+use crate::model::project_record::{LEVEL, ProjectRecord, RESOURCE_KIND, RemovedService, evicted};
 use crate::model::resource::Resource;
+
+/// How often a change starts again after a concurrent one. It then fails.
+const ATTEMPTS_MAX: usize = 8;
 
 /// `GET /skep/removed-services?project=NAME`: the specs have only what the record keeps.
 pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let mut removed = find(&view, request)?.map(|it| it.1.removed).unwrap_or_default();
+    let mut removed =
+        find(&view, request.query.text("project"))?.map(|it| it.1.removed).unwrap_or_default();
     removed.retain(|old| view.services.iter().all(|it| it.spec.name.as_str() != old.name));
     let spec = |RemovedService { name, image, placement, labels, .. }| {
         let container_spec = Some(ContainerSpec { image, ..<_>::default() });
@@ -26,23 +31,55 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     Ok(Reply::json(&Vec::from_iter(removed.into_iter().map(spec))))
 }
 
-/// `DELETE /skep/removed-services?project=NAME`: follows the removal of the project's volumes. The
-/// record stays if the project has other data.
+/// `DELETE /skep/removed-services?project=NAME`: follows the removal of the project's volumes. Its
+/// services stay in the record if the project has other data.
 pub(super) fn forget(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let view = engine.view()?;
-    if let Some((stored, record)) = find(&view, request)?
-        && record.removed.iter().all(|it| !it.has_outside_data)
-    {
-        engine.command(Command::RemoveResource { id: stored.id })?;
-    }
+    edit(engine, request.query.text("project"), &|record| {
+        if record.removed.iter().all(|it| !it.has_outside_data) {
+            record.removed.clear();
+        }
+        record.restoring.clear();
+    })?;
     Ok(Reply::empty(204))
 }
 
-fn find<'a>(
-    view: &'a View,
-    request: &ApiRequest<'_>,
-) -> Result<Option<(&'a Resource, ProjectRecord)>, ApiError> {
-    let name = request.query.text("project");
+/// Writes the record if `change` changes it. Below [`LEVEL`] there is none.
+pub(super) fn edit(
+    engine: &dyn Engine,
+    name: &str,
+    change: &dyn Fn(&mut ProjectRecord),
+) -> Result<(), ApiError> {
+    if !(1..=255).contains(&name.len()) {
+        return Err(ApiError::invalid("the name of a project must have 1 to 255 bytes"));
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        let view = engine.view()?;
+        let (stored, old) = find(&view, name)?.unzip();
+        let old = old.unwrap_or_default();
+        let mut record = old.clone();
+        change(&mut record);
+        if record == old || view.cluster.as_ref().is_none_or(|it| it.feature_level < LEVEL) {
+            return Ok(());
+        }
+        let payload = record.encode().map_err(|error| ApiError::invalid(error.to_string()))?;
+        let (kind, name) = (RESOURCE_KIND.to_owned(), name.to_owned());
+        let command = match stored {
+            Some(it) => Command::ReplaceResource { kind, name, version: it.meta.version, payload },
+            None => {
+                let oldest = evicted(view.projects.iter().map(AsRef::as_ref));
+                oldest.map(|id| engine.command(Command::RemoveResource { id })).transpose()?;
+                Command::SetResource { kind, name, payload }
+            }
+        };
+        match engine.command(command) {
+            Err(RequestError::Refused(CommandError::OutOfSequence)) => {}
+            result => return Ok(result.map(drop)?),
+        }
+    }
+    Err(ApiError::new(409, format!("the record of project {name:?} keeps changing: try again")))
+}
+
+fn find<'a>(view: &'a View, name: &str) -> Result<Option<(&'a Resource, ProjectRecord)>, ApiError> {
     let Some(stored) = view.projects.iter().find(|it| it.name == name) else { return Ok(None) };
     let record = ProjectRecord::decode(&stored.payload).map_err(|error| {
         ApiError::new(500, format!("cannot read the record of project {name:?}: {error}"))

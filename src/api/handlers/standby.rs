@@ -19,7 +19,7 @@ use crate::model::engine::standby as json;
 use crate::model::engine::state::StandbyState;
 use crate::model::node::NodeState;
 use crate::model::standby::{
-    EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, Phase, Standby, StandbyCommand,
+    EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, Phase, Settings, Standby, StandbyCommand,
 };
 use crate::model::status::CANCELLED;
 use crate::model::update_labels::POINT_REQUEST;
@@ -89,7 +89,13 @@ fn age_of_newest_point(engine: &dyn Engine, view: &View, record: &Standby) -> Op
 
 /// `POST /skep/standbys`.
 pub(super) fn add(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let request: json::StandbyRequest = request.json()?;
+    send_request(engine, &request.json()?).map(|()| Reply::empty(204))
+}
+
+pub(super) fn send_request(
+    engine: &dyn Engine,
+    request: &json::StandbyRequest,
+) -> Result<(), ApiError> {
     let refusal =
         |reason| format!("cannot add a standby for {}: {reason}", describe(&request.name));
     node::retry_while_reconnecting(engine, &|view| {
@@ -97,8 +103,8 @@ pub(super) fn add(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
         let node = node.map(|it| node::lookup(view, it).map(|it| it.id)).transpose()?;
         let measure =
             |id, name: &str| smol::block_on(status(engine, view, id, name, [true, false])).ok();
-        let command = Catalog::with_view(view, |it| add_command(it, &request, node, &measure));
-        send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?)
+        let command = Catalog::with_view(view, |it| add_command(it, request, node, &measure));
+        send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?).map(drop)
     })
 }
 
@@ -270,13 +276,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         node_name: name(record.node),
         node_removed,
         state,
-        settings: json::StandbySettings {
-            interval: Some(settings.interval.as_nanos()),
-            failover_after: settings.failover_after.map(Span::as_nanos),
-            max_age: Some(settings.max_age().as_nanos()),
-            max_pause: Some(settings.max_pause.as_nanos()),
-            history_bytes: Some(settings.history_bytes),
-        },
+        settings: Settings { max_age: Some(settings.max_age()), ..settings }.into(),
         age: status.last_round.map(|it| it.0.as_nanos()),
         last_round: status.last_round.map(|(_, it)| json::StandbyRound {
             number: status.rounds,

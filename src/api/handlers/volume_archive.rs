@@ -2,7 +2,8 @@
 //!
 //! The response to an export is a multiplexed stream, because an error can follow the status. The
 //! archive is on standard output, in whole blocks, and notices for the user are on standard error.
-//! After an error frame, the archive lacks its end marker.
+//! After an error frame, the archive lacks its end marker. An empty frame of standard input separates
+//! two archives.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -17,24 +18,44 @@ use crate::archive::{ArchiveError, Backup};
 use crate::daemon::engine::Engine;
 use crate::daemon::engine::volumes::{Export, ImportMode};
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
-use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
+use crate::model::engine::volume::{
+    EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER, EXPORT_SIZES_HEADER,
+};
+use crate::model::volume_move::GROUP_MAX;
 
 /// How often a running export renews its pause.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `GET`: exports a temporary copy if the volume has writers. With `noCopy`, or if that fails, it
-/// pauses them until the end. With `noPause`, it does neither.
+/// pauses them until the end. With `noPause`, it does neither. Each `with` adds an archive of the same
+/// instant. With `onlySizes`, the response has only its headers.
 pub(super) fn export(
     api: &Arc<Api>,
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let (bytes, export) = api.engine.volume_data()?.open(name)?;
-    let headers = vec![(EXPORT_SIZE_HEADER, bytes.to_string())];
+    let names = [name].into_iter().chain(request.query.all("with")).map(str::to_owned);
+    let names = Vec::from_iter(names);
+    if names.len() > GROUP_MAX {
+        return Err(ApiError::invalid(format!(
+            "at most {GROUP_MAX} volumes can be exported together"
+        )));
+    }
+    let (sizes, export) = api.engine.volume_data()?.open(&names)?;
+    let sizes = Vec::from_iter(sizes.iter().map(u64::to_string));
+    let headers =
+        vec![(EXPORT_SIZE_HEADER, sizes[0].clone()), (EXPORT_SIZES_HEADER, sizes.join(","))];
+    if request.query.flag("onlySizes") {
+        return Ok(Reply::Stream {
+            content_type: MULTIPLEXED_STREAM,
+            headers,
+            write: Box::new(|_| Ok(())),
+        });
+    }
     let (api, name, pauses) = (Arc::clone(api), name.to_owned(), !request.query.flag("noPause"));
     let copies = pauses && !request.query.flag("noCopy");
     let write = Box::new(move |out: &mut StreamWriter| {
-        let Err(error) = write_export(api.engine.as_ref(), &name, export, pauses, copies, out)
+        let Err(error) = write_export(api.engine.as_ref(), &names, export, pauses, copies, out)
         else {
             return Ok(());
         };
@@ -47,26 +68,29 @@ pub(super) fn export(
 
 fn write_export<'a>(
     engine: &'a dyn Engine,
-    name: &str,
+    names: &[String],
     mut export: Export<'a>,
     mut pauses: bool,
     copies: bool,
     out: &mut StreamWriter,
 ) -> Result<(), ApiError> {
-    let io_error = |error: io::Error| ApiError::new(500, error.to_string());
     let (data, containers) = (engine.volume_data()?, container::list_local(engine));
-    if copies && data.has_writers(name)? {
+    let mut written = Vec::new();
+    for name in names.iter().filter(|_| copies) {
+        written.extend(data.has_writers(name)?.then(|| name.clone()));
+    }
+    if !written.is_empty() {
         let mut notify = |text: &str| {
             write_frame(out, StdStream::Stderr, &text.as_bytes()[..text.floor_char_boundary(4_096)])
                 .map_err(io_error)
         };
         notify("Making a temporary copy, so that the tasks pause only briefly")?;
-        match data.take_snapshot(name, &mut export) {
+        match data.take_snapshot(&written, &mut export) {
             Ok(()) => pauses = false,
             Err(reason) => notify(&format!("Cannot make that copy: {reason}"))?,
         }
     }
-    let paused = pauses.then(|| data.pause_writers(name, &mut export));
+    let paused = pauses.then(|| data.pause_writers(names, &mut export));
     let paused = paused.transpose().map_err(|cause| {
         ApiError::new(500, format!("{cause}; --no-pause exports without pausing the writers"))
     })?;
@@ -77,10 +101,29 @@ fn write_export<'a>(
         let notice = format!("Paused task {task} until the export ends");
         write_frame(out, StdStream::Stderr, notice.as_bytes()).map_err(io_error)?;
     }
-    let root = export.directory().map_err(io_error)?;
+    let mut trailer = Vec::new();
+    for (at, name) in names.iter().enumerate() {
+        if at > 0 {
+            write_frame(out, StdStream::Stdout, &trailer).map_err(io_error)?;
+            write_frame(out, StdStream::Stdin, &[]).map_err(io_error)?;
+        }
+        trailer = write_archive(&export, at, name, out)?;
+    }
+    drop(export);
+    write_frame(out, StdStream::Stdout, &trailer).map_err(io_error)
+}
+
+/// Writes the entries of the export's volume at this position, and returns the rest of its archive.
+fn write_archive(
+    export: &Export<'_>,
+    at: usize,
+    name: &str,
+    out: &mut StreamWriter,
+) -> Result<Vec<u8>, ApiError> {
+    let root = export.root(at).map_err(io_error)?;
     let is_file = root.metadata().map_err(io_error)?.is_file();
     let entry = name.rsplit('/').next().filter(|_| is_file).unwrap_or(".");
-    let mut backup = Backup::new(root, entry.as_bytes())?;
+    let mut backup = Backup::new(root, entry.as_bytes(), Vec::new())?;
     let (mut chunk, mut renewed) = (Vec::new(), Instant::now());
     loop {
         chunk.clear();
@@ -95,8 +138,11 @@ fn write_export<'a>(
         }
     }
     export.check_unchanged()?;
-    drop(export);
-    write_frame(out, StdStream::Stdout, &backup.trailer()).map_err(io_error)
+    Ok(backup.trailer())
+}
+
+fn io_error(error: io::Error) -> ApiError {
+    ApiError::new(500, error.to_string())
 }
 
 fn write_frame(out: &mut StreamWriter, stream: StdStream, payload: &[u8]) -> io::Result<()> {

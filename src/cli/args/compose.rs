@@ -3,6 +3,7 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::compose_containers as containers;
+use super::compose_data as data;
 use super::flatten::flatten;
 use crate::cli::parse::value;
 
@@ -52,6 +53,7 @@ pub struct Compose {
 #[argh(subcommand)]
 pub enum ComposeCommand {
     Attach(containers::Attach),
+    Backup(data::Backup),
     Build(Build),
     Checkout(Checkout),
     Config(Config),
@@ -64,14 +66,17 @@ pub enum ComposeCommand {
     Kill(containers::Kill),
     Logs(Logs),
     Ls(Ls),
+    Move(data::Move),
     Pause(containers::Pause),
     Port(containers::Port),
     Ps(Ps),
     Pull(Pull),
     Restart(Restart),
+    Restore(data::Restore),
     Rm(containers::Rm),
     Run(Run),
     Scale(containers::Scale),
+    Standby(data::Standby),
     Start(Start),
     Stats(containers::Stats),
     Stop(Stop),
@@ -572,6 +577,9 @@ pub struct Up {
     /// override a number of replicas, as SERVICE=COUNT
     #[argh(option, arg_name = "list")]
     pub scale: Vec<String>,
+    /// deploy although the folder is outdated, or its restore has not ended
+    #[argh(switch)]
+    pub trust_folder: bool,
     /// show timestamps
     #[argh(switch)]
     pub timestamps: bool,

@@ -52,6 +52,9 @@ pub struct Create {
     /// override a number of replicas, as SERVICE=COUNT
     #[argh(option, arg_name = "list")]
     pub scale: Vec<String>,
+    /// deploy although the folder is outdated, or its restore has not ended
+    #[argh(switch)]
+    pub trust_folder: bool,
     /// has no effect: this command asks no questions
     #[argh(switch, short = 'y')]
     pub yes: bool,

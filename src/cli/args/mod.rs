@@ -8,6 +8,7 @@ pub mod argv;
 pub mod backup;
 pub mod compose;
 pub mod compose_containers;
+pub mod compose_data;
 pub mod container;
 pub mod cp;
 pub mod create;

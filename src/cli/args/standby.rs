@@ -2,6 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::flatten::flatten;
 use super::group::command_group;
 use crate::cli::parse::value;
 
@@ -14,14 +15,25 @@ command_group! {
     }
 }
 
+flatten! {
+    Add { own: AddTarget, flags: AddFlags }
+}
+
 /// Keep a copy of a volume or bind source on another node, or change the settings of that copy
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "add", note = "VOLUME|PATH")]
-pub struct Add {
+pub struct AddTarget {
+    #[argh(positional)]
+    pub volume: String,
+}
+
+/// The flags of `volume standby add` and `compose standby add`.
+#[derive(Debug, FromArgs, ArgsInfo)]
+pub struct AddFlags {
     /// exit immediately instead of waiting for the first copy
     #[argh(switch, short = 'd')]
     pub detach: bool,
-    /// leave out a volume or bind source of the group; after a promotion, services get what the
+    /// leave out a volume or bind source; after a promotion, services get what the
     /// standby's node has there
     #[argh(option, arg_name = "name")]
     pub exclude: Vec<String>,
@@ -40,14 +52,12 @@ pub struct Add {
     /// age at which the copy counts as behind (default: three intervals, at least 5m)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub max_age: Option<i64>,
-    /// longest pause of the services in a round (default 250ms)
+    /// longest pause of the services in a round (default: what is needed, up to 5s)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub max_pause: Option<i64>,
     /// the node that keeps the copy (default: the one with the fewest standbys)
     #[argh(option, arg_name = "node")]
     pub node: Option<String>,
-    #[argh(positional)]
-    pub volume: String,
 }
 
 /// List standby copies and their ages

@@ -130,6 +130,9 @@ pub struct Move {
     /// exit immediately instead of waiting for the move to complete
     #[argh(switch, short = 'd')]
     pub detach: bool,
+    /// do not prompt for confirmation on a terminal if other bind sources move too
+    #[argh(switch, short = 'f')]
+    pub force: bool,
     /// the source node, if several nodes have the volume
     #[argh(option, arg_name = "node")]
     pub from: Option<String>,

@@ -5,7 +5,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 
 use super::Hangup;
 use crate::cli::client::Client;
-use crate::cli::error::{CliError, report};
+use crate::cli::error::{CliError, ignore_output_errors, report};
 
 /// The shell's exit status after Ctrl-C.
 pub(crate) const INTERRUPTED: u8 = 130;
@@ -56,4 +56,10 @@ pub(crate) fn deferred<T>(
     let result = work(&|| matches!(pending.read_signal(), Ok(Some(_))));
     handled.thread_unblock().map_err(|it| CliError::Input(it.into()))?;
     result
+}
+
+/// Lets a command that must not stop halfway continue after its terminal has closed.
+pub(crate) fn ignore_hangup() -> Result<(), CliError> {
+    ignore_output_errors();
+    SigSet::from(Signal::SIGHUP).thread_block().map_err(|error| CliError::Input(error.into()))
 }

@@ -1,13 +1,14 @@
 //! Asks nodes what they have at host paths and in volumes.
 
 use super::nodes::{NodeClient, request_all};
-use super::{Client, encode};
+use super::{Client, Payload, encode};
 use crate::base::collections::BTreeMap;
-use crate::cli::error::CliError;
+use crate::base::units::human_size_3;
+use crate::cli::error::{CliError, plain};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::swarm::Swarm;
-use crate::model::engine::volume::DataStatus;
+use crate::model::engine::volume::{DataStatus, EXPORT_SIZES_HEADER, FreeSpace};
 use crate::model::node::NodeState;
 
 /// Longer than a node waits for a file system that hangs.
@@ -61,6 +62,55 @@ fn inspect_node(client: &Client, names: &[String], measure: bool) -> Vec<Status>
         }
     };
     names.iter().map_while(request).collect()
+}
+
+/// The request for the archives of a node's volumes and bind sources, which show one instant.
+pub(crate) fn export_path(names: &[String]) -> String {
+    let others = names.iter().skip(1).map(|it| format!("&with={}", encode(it)));
+    format!(
+        "/skep/volumes/{}/archive?{}",
+        encode(names.first().map_or("", |it| it)),
+        String::from_iter(others)
+    )
+}
+
+/// The estimated size of each of those archives.
+pub(crate) fn archive_sizes(
+    node: &Client,
+    host: &str,
+    names: &[String],
+) -> Result<Vec<u64>, CliError> {
+    let response =
+        node.stream("GET", &(export_path(names) + "&onlySizes=true&noPause=true"), Payload::None)?;
+    let sizes = response.headers.get(EXPORT_SIZES_HEADER).and_then(|it| it.to_str().ok());
+    let sizes =
+        sizes.ok_or_else(|| plain(format!("{host} runs an older release: upgrade skep there")))?;
+    Ok(sizes.split(',').map(|it| it.parse().unwrap_or(0)).collect())
+}
+
+/// What a node has at each name. Fails unless its disks have room for these further bytes.
+pub(crate) fn check_space(
+    node: &Client,
+    host: &str,
+    needs: &[(String, u64)],
+) -> Result<Vec<DataStatus>, CliError> {
+    let (mut statuses, mut totals) = (Vec::new(), BTreeMap::<u64, u64>::new());
+    for (name, bytes) in needs {
+        let status: DataStatus =
+            node.get(&format!("/skep/data?name={}&size=true", encode(name)))?;
+        if let Some(FreeSpace { device, bytes: free }) = status.free_space {
+            let total = totals.entry(device).or_default();
+            *total = total.saturating_add(*bytes);
+            if *total > free {
+                let [total, free] = [*total, free].map(human_size_3);
+                return Err(plain(format!(
+                    "the disk for {name} on {host} needs {total}, but has only {free} of space: free some"
+                )));
+            }
+        }
+        statuses.push(status);
+    }
+    Ok(statuses)
 }
 
 /// Refuses the fields that an older daemon would silently drop.

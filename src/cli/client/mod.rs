@@ -7,6 +7,7 @@
 pub(crate) mod data;
 mod leader_wait;
 pub(crate) mod nodes;
+pub mod project;
 pub mod query;
 pub(crate) mod services;
 mod ssh;

@@ -19,6 +19,7 @@ use crate::cli::output::table::natural_cmp;
 use crate::cli::tasks::LOCAL_PATH;
 use crate::cli::text::{capitalize, write_if_set};
 use crate::model::engine::Warnings;
+use crate::model::engine::diagnosis::Membership;
 use crate::model::engine::node::{Node, NodeSpec};
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::engine::system::SwarmInfo;
@@ -110,7 +111,11 @@ fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain("--move-to needs --move-volumes"));
     }
     if !args.move_volumes {
-        return apply_update(args, ctx);
+        apply_update(args, ctx)?;
+        let is_back = args.availability.as_deref() == Some("active");
+        let cluster = is_back.then(|| ctx.client.get::<Membership>("/skep/check").ok()).flatten();
+        let mut hints = cluster.iter().flat_map(|it| &it.projects).filter(|it| !it.hint.is_empty());
+        return hints.try_for_each(|it| ctx.print_error(&capitalize(&it.hint)));
     }
     if args.availability.as_deref() != Some("drain") {
         return Err(plain("--move-volumes needs --availability drain"));

@@ -200,6 +200,12 @@ fn print_next_steps(
         lines.push(format!(
             "'skep compose checkout {name}' writes that project's files on this node."
         ));
+        lines.extend(plan.lost.first().map(|it| {
+            format!(
+                "Once {0} is back, 'skep compose -p {name} move {0}' takes the project there.",
+                it.name
+            )
+        }));
     }
     lines.extend(
         has_restored.then(|| "Take a new backup, and keep it on another machine.".to_owned()),

@@ -1,21 +1,26 @@
 //! `volume move`, and the moves of `node update --move-volumes`. The leader performs a move; the CLI
 //! only starts and watches it. Data reaches the node of its standby through a switchover instead.
 
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use super::binds;
-use super::standby::{normalize, switchover};
+use super::standby::{self, normalize, switchover};
 use crate::base::escape;
 use crate::base::units::human_size_3;
 use crate::cli::args::volume::Move;
+use crate::cli::client::project::ProjectClient;
 use crate::cli::client::query::resolve_node;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
+use crate::cli::deploy::spec::stack_of;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
+use crate::model::engine::project::ProjectGroup;
+use crate::model::engine::service::Service;
 use crate::model::engine::standby::Standby;
 use crate::model::engine::volume::{
     ClusterVolumeList, VolumeMove, VolumeMoveList, VolumeMoveRequest,
@@ -53,7 +58,9 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
             let volume = &normalize(volume);
             binds::check_not_meant(volume, &ctx.client.get("/skep/volumes")?)?;
             let standbys = switchover::between(&ctx.client, args.from.as_deref(), Some(node))?;
-            if let Some(standby) = standbys.iter().find(|it| it.covers(volume)) {
+            let standby = standbys.iter().find(|it| it.covers(volume));
+            explain_group(volume, node, standby, args.force, ctx)?;
+            if let Some(standby) = standby {
                 switchover::begin(standby, ctx)?.map_or(Ok(()), |it| Err(plain(it)))?;
                 if !args.detach {
                     print_hint(volume, ctx)?;
@@ -86,7 +93,49 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
     }
 }
 
-/// The moves of all volumes of a node.
+/// Warns of the services that depend on their node. On a terminal, asks before other binds move too.
+fn explain_group(
+    volume: &str,
+    to: &str,
+    standby: Option<&Standby>,
+    force: bool,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
+    let user = volumes
+        .iter()
+        .chain(&binds)
+        .filter(|it| it.name == volume)
+        .find_map(|it| it.services.first());
+    let services: Vec<Service> =
+        if user.is_some() { ctx.client.get("/services")? } else { Vec::new() };
+    let user = services.iter().find(|it| Some(&it.spec.name) == user);
+    let Some(stack) = user.and_then(|it| stack_of(&it.spec.labels)) else { return Ok(()) };
+    let mut groups = ProjectClient::new(&ctx.client, stack, &[]).state()?.groups;
+    groups.retain(|group| {
+        group
+            .roots
+            .iter()
+            .any(|it| overlaps(it, volume) || standby.is_some_and(|own| own.covers(it)))
+    });
+    let members = services
+        .iter()
+        .filter(|it| groups.iter().any(|group| group.services.contains(&it.spec.name)));
+    members
+        .filter_map(|it| binds::host_warning(&it.spec, to))
+        .try_for_each(|it| ctx.print_error(&it))?;
+    let others = groups.iter().flat_map(|it| &it.roots).filter(|it| !overlaps(it, volume));
+    match binds::written(&Vec::from_iter(others.cloned()), &ctx.client)? {
+        Some(paths) if !force && std::io::stdin().is_terminal() => standby::ask(
+            &format!("{paths} must move too, and will then exist only on {to}."),
+            false,
+            ctx,
+        ),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// The moves of all volumes of a node, or of a project.
 #[derive(Debug)]
 pub(super) struct Evacuation {
     node: String,
@@ -151,6 +200,33 @@ impl Evacuation {
             }
         }
         Ok(Self { node: node.to_owned(), moves, errors })
+    }
+
+    /// Starts the moves of these groups, or finds those that are in progress.
+    pub(super) fn of_groups(
+        groups: &[&ProjectGroup],
+        to: &str,
+        ctx: &mut Context,
+    ) -> Result<Self, CliError> {
+        let (mut moves, mut errors, earlier) = (Vec::new(), Vec::new(), fetch(&ctx.client)?);
+        for ProjectGroup { node_id, data, .. } in groups {
+            let (volume, from, to) = (data[0].clone(), node_id.clone(), to.to_owned());
+            let is_own = |it: &&VolumeMove| {
+                it.phase.locks_volumes() && it.volumes.iter().any(|it| overlaps(it, &volume))
+            };
+            match earlier
+                .iter()
+                .find(is_own)
+                .cloned()
+                .map_or_else(|| start(VolumeMoveRequest { volume, from, to }, ctx), Ok)
+            {
+                Ok(started) => moves.push(started),
+                Err(CliError::Daemon { status: 409, message, .. }) => errors.push(message),
+                Err(error) => return Err(error),
+            }
+        }
+        let node = groups.first().map(|it| it.node_name.clone()).unwrap_or_default();
+        Ok(Self { node, moves, errors })
     }
 
     /// Waits for the moves. Fails if a volume stays on the node, or a task does not start.

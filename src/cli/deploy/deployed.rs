@@ -4,6 +4,7 @@ use super::cluster;
 use super::load::{self, LoadOptions};
 use super::select::check_keys;
 use super::spec::key_of;
+use crate::cli::client::project::ProjectClient;
 use crate::cli::client::{Client, nodes};
 use crate::cli::error::{CliError, plain};
 use crate::compose::load::Need;
@@ -62,6 +63,17 @@ impl Deployed {
             &in_file.chain(services.iter().map(|it| key_of(&it.spec))).collect::<Vec<_>>(),
         )?;
         Ok(Self { name, file, external_volumes: Vec::new(), services, keys: keys.to_vec() })
+    }
+
+    pub(crate) fn client(&self, client: &Client) -> ProjectClient {
+        let active = self.file.iter().flat_map(|it| it.root.entries_at("services")).map(|it| it.0);
+        let keys =
+            active.chain(self.file.iter().flat_map(|it| it.inactive.keys().map(String::as_str)));
+        ProjectClient::new(
+            client,
+            &self.name,
+            &Vec::from_iter(keys.map(|key| format!("{}_{key}", self.name))),
+        )
     }
 
     /// Sets [`Self::external_volumes`].

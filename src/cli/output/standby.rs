@@ -4,6 +4,7 @@ use crate::base::duration::format_duration;
 use crate::base::escape;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
+use crate::model::engine::project::LeftOut;
 use crate::model::engine::standby::Standby;
 use crate::model::volume::argument;
 
@@ -17,6 +18,18 @@ pub(crate) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result
             argument(standby.data.first().unwrap_or(&standby.name))
         )))
     })
+}
+
+/// `copy` is `standby` or `backup`.
+pub(crate) fn explain_left_out(
+    all: &mut dyn Iterator<Item = &LeftOut>,
+    copy: &str,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    for LeftOut { name, reason } in all {
+        ctx.print_error(&escape::single_line(&format!("The {copy} leaves out {name}: {reason}.")))?;
+    }
+    Ok(())
 }
 
 /// Says when automatic failover stops the services, and warns if they delay the failover.

@@ -28,6 +28,7 @@ pub mod manager;
 pub mod mesh;
 pub mod node;
 pub mod orchestrator;
+pub mod project;
 pub mod raft;
 pub mod restore;
 pub mod scheduler;

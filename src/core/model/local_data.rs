@@ -22,6 +22,10 @@ pub const LABEL_PINNED_NODE: &str = "skep.stack.node";
 /// scheduler prefers that node while no data decides.
 pub const LABEL_PREFERRED_NODE: &str = "skep.data.node";
 
+/// The service label of a single replica without data that follows its project. It counts the moves of
+/// the project, each of which takes the replica to its preferred node.
+pub const LABEL_MOVES: &str = "skep.data.moves";
+
 /// The volume label with the path that the image declares, on a volume that keeps that path.
 pub const LABEL_IMAGE_PATH: &str = "skep.image-volume";
 

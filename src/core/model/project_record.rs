@@ -1,15 +1,18 @@
-//! What the managers remember of a Compose project after its services are removed.
+//! What the managers remember of a Compose project, also after its services are removed.
 //!
-//! The record is passive: the leader writes it, and only a later deploy reads it.
+//! The record is passive: only a later command or the cluster check reads it. The leader adds the
+//! removed services, and the API writes the rest.
 
 use serde::{Deserialize, Serialize};
 
-use super::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use super::compose_labels::{CONFIG_FILES, ONE_OFF, PROJECT, SERVICE};
 use super::encoding::wire::{self, Kind, WireError};
 use super::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
-use super::resource::PAYLOAD_BYTES_MAX;
+use super::resource::{PAYLOAD_BYTES_MAX, Resource};
 use super::service::{Labels, Mount, MountKind, Placement, ServiceSpec};
+use super::standby::Settings;
 use super::update_labels;
+use crate::base::id::{NodeId, ResourceId};
 
 /// The kind of the store resources. Their name is the project's.
 pub const RESOURCE_KIND: &str = "project";
@@ -17,11 +20,17 @@ pub const RESOURCE_KIND: &str = "project";
 /// The feature level from which the leader writes records.
 pub const LEVEL: u32 = 12;
 
-/// The most records. A further one replaces the one that was written longest ago.
+/// The label of a removed service whose image comes from a backup. The next deploy takes no other.
+pub const LABEL_RESTORED: &str = "skep.restored";
+
+/// The most records. A further one replaces the one that [`evicted`] names.
 pub const RECORDS_MAX: usize = 256;
 
 /// The most services in a record. A further one replaces the oldest.
 const SERVICES_MAX: usize = 200;
+
+/// The most folders in a record. A further one replaces the oldest.
+const FOLDERS_MAX: usize = 16;
 
 const VERSION: u16 = 1;
 
@@ -29,6 +38,40 @@ const VERSION: u16 = 1;
 pub struct ProjectRecord {
     /// Oldest first. An entry does not count while a service has its name.
     pub removed: Vec<RemovedService>,
+    /// The folders from which the project was deployed. The last one has the current files.
+    pub folders: Vec<Folder>,
+    /// The name of the node of its first folder, or of its last `compose move`. It is only a hint.
+    pub home: String,
+    pub standby: Option<StandbyWish>,
+    /// The data for which the file asks for a standby, until a deploy has created that.
+    pub pending_standbys: Vec<String>,
+    /// The backup that `compose restore` has not finished writing, or an empty string.
+    pub restoring: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Folder {
+    /// `None` if the folder is not known to be on a node.
+    pub node: Option<NodeId>,
+    pub path: String,
+    /// Of the files that were last deployed from it.
+    pub checksum: u32,
+}
+
+/// What `compose standby add` has asked for. Each deploy applies it to the data that is new.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyWish {
+    pub node: Option<NodeId>,
+    pub settings: Settings,
+    pub excluded: Vec<String>,
+}
+
+/// The record that has to make room for a new one: the oldest, if possible without a wish.
+pub fn evicted<'a>(records: impl Iterator<Item = &'a Resource> + Clone) -> Option<ResourceId> {
+    let has_wish =
+        |it: &Resource| ProjectRecord::decode(&it.payload).is_ok_and(|it| it.standby.is_some());
+    let is_full = records.clone().count() >= RECORDS_MAX;
+    records.filter(|_| is_full).min_by_key(|it| (has_wish(it), it.meta.version)).map(|it| it.id)
 }
 
 /// The part of a service's last spec that decides its next image.
@@ -37,7 +80,7 @@ pub struct RemovedService {
     pub name: String,
     pub image: String,
     pub placement: Placement,
-    /// Those that name the service and its image, and those of `compose update`.
+    /// Those that name the service, its image and its files, and those of `compose update`.
     pub labels: Labels,
     /// It wrote to a bind or an external volume, which `down --volumes` does not delete.
     pub has_outside_data: bool,
@@ -47,7 +90,8 @@ impl ProjectRecord {
     pub fn add(&mut self, spec: &ServiceSpec) {
         let mut labels = spec.labels.clone();
         labels.retain(|key, _| {
-            [LABEL_NAMESPACE, LABEL_IMAGE, PROJECT, SERVICE, ONE_OFF].contains(&key.as_str())
+            [LABEL_NAMESPACE, LABEL_IMAGE, PROJECT, SERVICE, ONE_OFF, CONFIG_FILES]
+                .contains(&key.as_str())
                 || key.starts_with(update_labels::PREFIX)
         });
         let is_outside = |mount: &Mount| match &mount.kind {
@@ -56,15 +100,25 @@ impl ProjectRecord {
             MountKind::Tmpfs { .. } => false,
         };
         let container = &spec.task.container;
-        self.removed.retain(|it| it.name != spec.name.as_str());
-        self.removed.drain(..self.removed.len().saturating_sub(SERVICES_MAX - 1));
-        self.removed.push(RemovedService {
+        self.add_removed(RemovedService {
             name: spec.name.to_string(),
             image: container.image.clone(),
             placement: spec.task.placement.clone(),
             labels,
             has_outside_data: container.mounts.iter().any(|it| !it.read_only && is_outside(it)),
         });
+    }
+
+    pub fn add_removed(&mut self, service: RemovedService) {
+        self.removed.retain(|it| it.name != service.name);
+        self.removed.drain(..self.removed.len().saturating_sub(SERVICES_MAX - 1));
+        self.removed.push(service);
+    }
+
+    pub fn add_folder(&mut self, folder: Folder) {
+        self.folders.retain(|it| (it.node, &it.path) != (folder.node, &folder.path));
+        self.folders.drain(..self.folders.len().saturating_sub(FOLDERS_MAX - 1));
+        self.folders.push(folder);
     }
 
     /// The payload of the store resource.
@@ -98,7 +152,15 @@ mod tests {
             labels: [(SERVICE.to_owned(), "db".to_owned())].into(),
             has_outside_data: true,
         };
-        let record = ProjectRecord { removed: vec![service] };
+        let (node, excluded) = (Some(NodeId::new(2)), vec!["shop_cache".to_owned()]);
+        let record = ProjectRecord {
+            removed: vec![service],
+            folders: vec![Folder { node, path: "/shop".to_owned(), checksum: 7 }],
+            home: "pi1".to_owned(),
+            standby: Some(StandbyWish { node, settings: Settings::default(), excluded }),
+            pending_standbys: vec!["shop_data".to_owned()],
+            restoring: "/backup".to_owned(),
+        };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../tests/data/wire/project-record-1.hex"]

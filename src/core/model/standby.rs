@@ -35,8 +35,16 @@ pub(crate) const ERROR_KIND_LEVEL: u32 = 12;
 /// The highest [`Settings::max_pause`]. A higher one is refused.
 pub const PAUSE_SECS_MAX: u64 = 20;
 
+/// The default [`Settings::max_pause`]. With it, a round tries to pause for at most [`SHORT_PAUSE`],
+/// and a longer pause delays the next round.
+pub const DEFAULT_PAUSE_MAX: Span = Span::from_secs(5);
+pub const SHORT_PAUSE: Span = Span::from_millis(250);
+
 /// The prefix of the numbered service labels that name the mounts with `x-skep.standby: false`.
 pub const LABEL_EXCLUDE: &str = "skep.standby.exclude.";
+
+/// A new standby, and a project's backup, leave out larger read-only data unless the user includes it.
+pub const READ_ONLY_BYTES_MAX: u64 = 256 << 20;
 
 /// The most standbys in a cluster. A further one is refused.
 pub(crate) const STANDBYS_MAX: usize = 128;
@@ -73,6 +81,9 @@ pub struct Standby {
     /// Of [`Self::error`], unless that was stored below [`ERROR_KIND_LEVEL`].
     #[serde(with = "Since::<12>")]
     pub error_kind: Option<FailureKind>,
+    /// The data of a project, whose groups the rounds copy too while they are on the holder.
+    #[serde(with = "Since::<12>")]
+    pub wanted: Vec<String>,
 }
 
 crate::named_enum! {
@@ -182,6 +193,9 @@ pub enum StandbyCommand {
         /// Replaces [`Standby::excluded`].
         #[serde(with = "Since::<11>")]
         excluded: Option<Vec<String>>,
+        /// Extends [`Standby::wanted`].
+        #[serde(with = "Since::<12>")]
+        wanted: Vec<String>,
     },
     Remove {
         id: u64,
@@ -346,7 +360,7 @@ pub fn explain_detached(name: &str, node: &str) -> String {
 
 impl Default for Settings {
     fn default() -> Self {
-        let (interval, max_pause) = (Span::from_secs(60), Span::from_millis(250));
+        let (interval, max_pause) = (Span::from_secs(60), DEFAULT_PAUSE_MAX);
         Self { interval, failover_after: None, max_age: None, max_pause, history_bytes: 1 << 30 }
     }
 }
@@ -356,6 +370,15 @@ impl Settings {
     #[must_use]
     pub fn max_age(&self) -> Span {
         self.max_age.unwrap_or(Span(self.interval.0.saturating_mul(3)).max(Span::from_secs(300)))
+    }
+
+    /// The time from the start of a round with this pause to that of the next. Pauses take 1% of the
+    /// time, or with a short interval as much as [`SHORT_PAUSE`] would.
+    #[must_use]
+    pub fn spacing(&self, pause: Span) -> Span {
+        let is_default = self.max_pause == DEFAULT_PAUSE_MAX;
+        let factor = if is_default { (self.interval.0 / SHORT_PAUSE.0).min(100) } else { 0 };
+        self.interval.max(Span(pause.0.saturating_mul(factor)))
     }
 
     /// # Errors
@@ -415,6 +438,12 @@ impl Standby {
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
         self.phase != Phase::Removing && self.copied.data.iter().any(|it| overlaps(it, name))
+    }
+
+    /// The data from which the standby's groups are found.
+    #[must_use]
+    pub fn named_data(&self) -> Vec<String> {
+        [&self.copied.data[..], &self.wanted].concat()
     }
 
     #[must_use]

@@ -18,7 +18,7 @@ pub(crate) const MOVES_MAX: usize = 512;
 pub(crate) const HISTORY_MAX: usize = 64;
 
 /// The most volumes in one move. A larger group is refused.
-pub(crate) const GROUP_MAX: usize = 64;
+pub const GROUP_MAX: usize = 64;
 
 /// The most services that a record names. Others move without being named.
 pub(crate) const SERVICES_MAX: usize = 64;

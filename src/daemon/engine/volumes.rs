@@ -172,47 +172,58 @@ impl<'a> VolumeData<'a> {
         }
     }
 
-    /// Opens a volume for an export, and estimates the size of the archive.
-    pub(crate) fn open(self, name: &str) -> Result<(u64, Export<'static>), HostError> {
-        let content = self.0.volumes().open_content(name)?;
-        Ok((Backup::estimate(&content.path), Export { content, pause: None, snapshot: None }))
+    /// Opens volumes for an export, and estimates the size of each archive.
+    pub(crate) fn open(self, names: &[String]) -> Result<(Vec<u64>, Export<'static>), HostError> {
+        let open = |name: &String| Ok((name.clone(), self.0.volumes().open_content(name)?));
+        let contents = names.iter().map(open).collect::<Result<Vec<_>, HostError>>()?;
+        let sizes = contents.iter().map(|it| Backup::estimate(&it.1.path, &[])).collect();
+        Ok((sizes, Export { contents, pause: None, snapshot: None }))
     }
 
     pub(crate) fn has_writers(self, name: &str) -> Result<bool, HostError> {
         Ok(!self.0.running_writers(&[name.to_owned()])?.is_empty())
     }
 
-    /// Lets `export` read a temporary copy of the volume.
-    pub(crate) fn take_snapshot(self, name: &str, export: &mut Export<'a>) -> Result<(), String> {
-        export.snapshot = Some(self.0.snapshot(name).map_err(|error| error.to_string())?);
+    /// Lets `export` read a temporary copy of these volumes.
+    pub(crate) fn take_snapshot(
+        self,
+        names: &[String],
+        export: &mut Export<'a>,
+    ) -> Result<(), String> {
+        let snapshot = self.0.snapshot(names).map_err(|error| error.to_string())?;
+        export.snapshot = Some((names.to_vec(), snapshot));
         Ok(())
     }
 
-    /// Pauses the volume's writers until `export` is dropped, and returns their tasks.
+    /// Pauses the writers of these volumes until `export` is dropped, and returns their tasks.
     pub(crate) fn pause_writers(
         self,
-        name: &str,
+        names: &[String],
         export: &mut Export<'a>,
     ) -> Result<Vec<TaskId>, HostError> {
-        Ok(export.pause.insert(self.0.pause_writers(&[name.to_owned()])?).tasks().to_vec())
+        Ok(export.pause.insert(self.0.pause_writers(names)?).tasks().to_vec())
     }
 }
 
-/// A volume that is being exported.
+/// The volumes that are being exported.
 pub(crate) struct Export<'a> {
-    content: VolumeContent,
+    contents: Vec<(String, VolumeContent)>,
     pause: Option<Pause<'a>>,
-    snapshot: Option<Snapshot>,
+    /// With the names that it has.
+    snapshot: Option<(Vec<String>, Snapshot)>,
 }
 
 impl Export<'_> {
-    pub(crate) fn directory(&self) -> io::Result<File> {
-        self.snapshot.as_ref().map_or_else(|| self.content.directory.try_clone(), Snapshot::open)
+    /// The directory or file of the volume at this position.
+    pub(crate) fn root(&self, at: usize) -> io::Result<File> {
+        let (name, content) = &self.contents[at];
+        let snapshot = self.snapshot.as_ref().filter(|it| it.0.contains(name));
+        snapshot.map_or_else(|| content.directory.try_clone(), |it| it.1.open(name))
     }
 
     /// Renews the pause. Fails if the archive would be inconsistent.
     pub(crate) fn check_unchanged(&self) -> Result<(), HostError> {
-        if !self.content.is_current() {
+        if !self.contents.iter().all(|it| it.1.is_current()) {
             return Err(conflict(
                 "the volume was removed or replaced during the export".to_owned(),
             ));

@@ -12,12 +12,15 @@ use super::{Runtime, data_version, fs_timeout};
 use crate::base::time::Wall;
 use crate::host::os::mount_table;
 use crate::model::engine::volume::{
-    DataSize, DataStatus, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
+    DataSize, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
 };
 use crate::model::volume::is_bind;
 
 /// How long files are measured. The result is then marked as partial.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The entries with which a directory still counts as empty.
+const PLACEHOLDERS: [&str; 2] = ["lost+found", ".gitkeep"];
 
 /// File system types whose data is on a server.
 const NETWORK_TYPES: [&str; 12] = [
@@ -47,7 +50,10 @@ impl Runtime {
         with_version: bool,
     ) -> Result<DataStatus, RuntimeError> {
         let standby_space = if measure { self.volumes.standby_space()? } else { 0 };
-        let missing = DataStatus { standby_space, ..<_>::default() };
+        let free_space = (measure && !is_bind(name))
+            .then(|| find_free_space(&self.volumes.data_dir(name)))
+            .flatten();
+        let missing = DataStatus { standby_space, free_space, ..<_>::default() };
         let path = match self.volumes.get(name) {
             _ if is_bind(name) => PathBuf::from(name),
             None => return Ok(missing),
@@ -62,9 +68,16 @@ impl Runtime {
         fs_timeout::run(&path.clone(), &description, move || {
             let status = inspect(&path, measure)?;
             let version = with_version.then(|| data_version::read(&path)).flatten();
-            Ok(DataStatus { version, standby_space, ..status })
+            let free_space = measure.then(|| find_free_space(&path)).flatten();
+            Ok(DataStatus { version, standby_space, free_space, ..status })
         })
     }
+}
+
+fn find_free_space(path: &Path) -> Option<FreeSpace> {
+    let existing = path.ancestors().find(|it| it.exists())?;
+    let (disk, device) = (rustix::fs::statvfs(existing).ok()?, existing.metadata().ok()?.dev());
+    Some(FreeSpace { device, bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
 pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeError> {
@@ -80,7 +93,10 @@ pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeE
     let (kind, has_content) = match metadata.file_type() {
         kind if kind.is_dir() => {
             let mut entries = fs::read_dir(path).context("read", path)?.flatten();
-            (KIND_DIRECTORY, entries.any(|entry| entry.file_name() != "lost+found"))
+            (
+                KIND_DIRECTORY,
+                entries.any(|entry| PLACEHOLDERS.iter().all(|it| entry.file_name() != *it)),
+            )
         }
         kind if kind.is_file() => (KIND_FILE, true),
         kind if kind.is_socket() || kind.is_fifo() => (KIND_SOCKET, false),
@@ -131,6 +147,7 @@ mod tests {
     fn paths_are_classified_and_measured_within_a_time_limit() {
         let root = std::env::temp_dir().join(format!("skep-data-status-{}", std::process::id()));
         fs::create_dir_all(root.join("empty/lost+found")).unwrap();
+        fs::write(root.join("empty/.gitkeep"), "").unwrap();
         fs::create_dir_all(root.join("full/below")).unwrap();
         fs::write(root.join("full/below/file"), "12345").unwrap();
         let _listener = UnixListener::bind(root.join("socket")).unwrap();

@@ -59,6 +59,28 @@ fn a_tag_that_is_older_than_the_last_image_needs_a_request() {
 }
 
 #[test]
+fn up_starts_the_images_of_a_restored_backup() {
+    let (cluster, _registry) = start(0);
+    let project = project(
+        &cluster,
+        "\n  web: {image: ~/web, pull_policy: missing, volumes: ['./data:/data']}",
+    );
+    release_dated(&project, "web", 1);
+    project.ok("up -d");
+    project.ok("backup ../backup");
+    release_dated(&project, "web", 2);
+    project.ok(UPDATE);
+    for removal in ["down", "down --rmi all"] {
+        [removal, "restore --force ../backup", "up -d", "up -d"]
+            .iter()
+            .for_each(|it| _ = project.ok(it));
+        assert_eq!(version(&project, "web"), "1", "{removal}");
+    }
+    project.ok(UPDATE);
+    assert_eq!(version(&project, "web"), "2");
+}
+
+#[test]
 fn a_return_to_latest_needs_no_build_dates() {
     let (cluster, _registry) = start(0);
     let project = project(&cluster, "\n  web: {image: ~/web}");

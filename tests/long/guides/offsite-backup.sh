@@ -14,7 +14,7 @@ test_offsite_backup() {
   password=$(as pi@pi1 'cat shop/password.txt')
   # The volume is on another node than the backup script, and has a standby.
   [ "$(nodes_of pi1 shop_db)" = pi2 ] || skep_on pi1 volume move shop_data pi2 >/dev/null
-  skep_on pi1 volume standby add --node pi3 shop_data >/dev/null
+  skep_on pi1 compose -p shop standby add --node pi3 >/dev/null
   # So is a bind of the project, which changes after it has left the project folder.
   as pi@pi1 'cat >shop/compose.override.yaml' <<<'services: {files: {image: "nginx:alpine", volumes: ["./my files:/files"]}}'
   as pi@pi1 'cd shop && sudo skep compose up --wait && sudo skep volume move "./my files" pi2'
@@ -39,13 +39,12 @@ test_offsite_backup() {
   as root@pi1 'rm /etc/cron.d/nightly-backup'
   wait_for "the cron job to end" cron_job_ended
 
-  # The last snapshot must be complete although the volume's node is down.
+  # The last snapshot must stay complete when the volume's node is down.
   remove_machine pi2
   eventually "pi2 is down" Down status_of pi1 pi2
   # shellcheck disable=SC2034 # printed reads it.
   ! output=$(as root@pi1 nightly-backup 2>&1) || die "the script does not report a node that is down"
   printed 'pi2, which is down'
-  printed '^snapshot .* saved'
 
   remove_machine pi1
   remove_machine pi3
@@ -53,8 +52,6 @@ test_offsite_backup() {
   as root@pi1 'base64 -d | tar -x' <<<"$kept_files"
   open_guide offsite-backup
   run_block root@pi1 'restic restore'
-  expect "the database does not start without its data" '' skep_on pi1 volume ls --quiet
-  run_block root@pi1 'volume import'
   eventually "the database has the rows of the last backup" 'honey wax' orders pi1
   expect "the secret is restored" "$password" skep_on pi1 compose -p shop exec -T db cat /run/secrets/password
   eventually "the site responds" 'Welcome to nginx!' fetch "http://${addresses[pi1]}:8000/"
@@ -63,7 +60,7 @@ test_offsite_backup() {
 
   new_pi pi2
   output=$(skep_on pi1 join-token manager) join_as_printed pi2
-  skep_on pi1 volume standby add --node pi2 shop_data
+  skep_on pi1 compose -p shop standby add
   expect "a new node can be the standby" 'pi2 Current' standby_of pi1
   skep_on pi1 check --cluster || die "the restored cluster fails its check"
 }

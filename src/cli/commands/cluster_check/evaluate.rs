@@ -53,6 +53,15 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
             }
         }
     }
+    for it in &cluster.projects {
+        if !it.problem.is_empty() {
+            let text = format!("project {}: {}", it.name, it.problem);
+            findings.add_named("projects", Problem, &it.name, &text, "");
+        }
+        if !it.hint.is_empty() {
+            findings.add_named("projects", Info, &it.name, &it.hint, "");
+        }
+    }
     findings
 }
 

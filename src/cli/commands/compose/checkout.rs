@@ -57,12 +57,16 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(failed(&path)(error));
             }
-            _ => missing.push((path, bytes, file.is_executable)),
+            _ => missing.push((check_inside(path, &folder)?, bytes, file.is_executable)),
         }
     }
     for (path, bytes, is_executable) in missing {
         write(&path, &bytes, is_executable)?;
         ctx.print_line(&escape::single_line(&format!("Wrote {}", path.display())))?;
+    }
+    if args.force && folder == Path::new(&project.directory) {
+        // The folder is current again, so a deploy from it replaces no newer files.
+        ctx.client.post(&route, &project)?;
     }
     let options = String::from_iter(project.options.iter().map(|it| argument(it) + " "));
     notes.push(format!(
@@ -73,6 +77,24 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());
     }
     notes.iter().try_for_each(|it| ctx.print_error(&escape::single_line(it)))
+}
+
+/// Refuses a path that a symbolic link leads out of the folder.
+fn check_inside(path: PathBuf, folder: &Path) -> Result<PathBuf, CliError> {
+    let existing = path
+        .ancestors()
+        .take_while(|it| it.starts_with(folder))
+        .find(|it| it.symlink_metadata().is_ok());
+    let is_inside = |it: &Path| {
+        it.canonicalize().is_ok_and(|it| folder.canonicalize().is_ok_and(|own| it.starts_with(own)))
+    };
+    match existing.filter(|it| !is_inside(it)) {
+        Some(link) => Err(plain(format!(
+            "{link:?} leads out of the folder, so nothing was written: remove that symbolic link, or \
+             name another folder with --output"
+        ))),
+        None => Ok(path),
+    }
 }
 
 /// Only the owner can read the file, because it may hold passwords.

@@ -1,7 +1,5 @@
 //! `compose start` and `restart`. They keep the definitions that the cluster has.
 
-use std::path::PathBuf;
-
 use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::{Restart, Start};
 use crate::cli::context::Context;
@@ -11,7 +9,7 @@ use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load;
 use crate::cli::deploy::options::{DeployOptions, Goal};
 use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::plan::{Plan, data, order, restarts};
+use crate::cli::deploy::plan::{Plan, order, restarts};
 use crate::cli::deploy::spec::{dependencies, key_of};
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
@@ -19,7 +17,6 @@ use crate::compose::diagnostic::Diagnostics;
 use crate::compose::project::closure;
 use crate::compose::stack::Defaults;
 use crate::model::engine::service::Service;
-use crate::model::local_data::DataLabels;
 
 pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let names = closure(existing(project)?, &|name| {
@@ -30,6 +27,20 @@ pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Resu
     startable(project, &names)?;
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
     roll_out(ctx, project, &names, DeployOptions { goal, timeout, ..<_>::default() })
+}
+
+/// Starts only the services with these full names.
+pub(super) fn start_named(
+    project: &Deployed,
+    names: &BTreeSet<String>,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    start_in_order(
+        ctx,
+        &project.name,
+        names,
+        DeployOptions { goal: Goal::Started, ..<_>::default() },
+    )
 }
 
 pub(super) fn restart(
@@ -98,8 +109,17 @@ fn roll_out(
         |name: &String| deployed.services.iter().any(|it| it.spec.name == *name && it.spec.stopped);
     let starting =
         names.iter().filter(|name| options.restarted.contains(*name) || is_stopped(name));
-    copy_configuration(deployed, &starting.cloned().collect(), ctx)?;
-    let project = &deployed.name;
+    let directory = deployed.file.as_ref().map(|it| it.directory.as_path());
+    files::refresh(&deployed.name, directory, &starting.cloned().collect(), ctx)?;
+    start_in_order(ctx, &deployed.name, names, options)
+}
+
+fn start_in_order(
+    ctx: &mut Context,
+    project: &str,
+    names: &BTreeSet<String>,
+    options: DeployOptions,
+) -> Result<(), CliError> {
     let options = DeployOptions { keep_definitions: true, ..options };
     let mut snapshot = Snapshot::fetch_confirmed(&ctx.client, project)?;
     snapshot.services.retain(|it| names.contains(&it.spec.name));
@@ -120,37 +140,4 @@ fn roll_out(
     restarts::add(&mut services, &snapshot, defaults, &options);
     let plan = Plan { stack: project.to_owned(), defaults, services, ..Plan::default() };
     Rollout::new(&plan, &options).run(ctx, &mut |_| Ok(true))
-}
-
-/// Brings edits in the project folder to those of the services that run on other nodes.
-fn copy_configuration(
-    project: &Deployed,
-    names: &BTreeSet<String>,
-    ctx: &mut Context,
-) -> Result<(), CliError> {
-    let Some(file) = project.file.as_ref().filter(|_| !ctx.client.is_remote()) else {
-        return Ok(());
-    };
-    let plan_service = |current: &Service| {
-        let mut plan = ServicePlan::default();
-        plan.desired.is_skipped = !names.contains(&current.spec.name);
-        let binds = DataLabels::read(&current.spec.labels).binds.into_iter().map(PathBuf::from);
-        plan.desired.local_paths = binds.filter(|path| path.starts_with(&file.directory)).collect();
-        plan.desired.spec = current.spec.clone();
-        plan
-    };
-    let mut services = Vec::from_iter(project.services.iter().map(plan_service));
-    services.retain(|service| !service.desired.local_paths.is_empty());
-    if services.iter().all(|service| service.desired.is_skipped) {
-        return Ok(());
-    }
-    let mut plan = data::fetch(&ctx.client, &services, &<_>::default())?;
-    for (service, data) in services.iter().zip(&plan.services).filter(|it| !it.0.desired.is_skipped)
-    {
-        let warn =
-            |warning| ctx.print_error(&format!("WARNING: service {}: {warning}", service.name()));
-        data.warnings.iter().try_for_each(warn)?;
-    }
-    plan.copies.retain(|copy| names.contains(&copy.service));
-    files::copy(&plan, ctx)
 }

@@ -3,6 +3,7 @@
 //! A project is a stack. As in Compose, progress goes to standard error.
 
 mod attached;
+mod backup;
 mod build;
 mod checkout;
 mod config;
@@ -15,8 +16,10 @@ mod lifecycle;
 mod list;
 mod logs;
 mod pull;
+mod relocate;
 mod remove;
 mod run;
+mod standby;
 mod up;
 mod update;
 
@@ -104,6 +107,10 @@ fn dispatch(
             inspect::volumes(&args, &find(files, &args.services)?, ctx)
         }
         ComposeCommand::Wait(args) => container::wait(&args, find(files, &args.services)?, ctx),
+        ComposeCommand::Backup(args) => backup::save(&args, &files, ctx),
+        ComposeCommand::Move(args) => relocate::run(&args, &find(files, &[])?, ctx),
+        ComposeCommand::Restore(args) => backup::restore(&args, &files, ctx),
+        ComposeCommand::Standby(args) => standby::run(args.command, &find(files, &[])?, ctx),
         ComposeCommand::Build(args) => build::run(&args, files, progress),
         ComposeCommand::Checkout(args) => checkout::run(&args, ctx),
         ComposeCommand::Config(args) => config::run(&args, files, ctx),

@@ -4,6 +4,7 @@ use super::attached::{Attached, aborts};
 use super::build;
 use crate::cli::args::compose::Up;
 use crate::cli::args::compose_containers::{Create, Scale};
+use crate::cli::client::project::ProjectClient;
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::apply::{project_files, stop, volumes};
 use crate::cli::deploy::load::LoadOptions;
@@ -15,6 +16,7 @@ use crate::cli::error::{CliError, plain};
 use crate::compose::project::is_enabled;
 use crate::compose::stack::Stack;
 use crate::model::compose_labels::CONTAINER_NAME;
+use crate::model::engine::project::ProjectChange;
 use crate::model::engine::service::Service;
 
 pub(super) fn for_create(args: Create) -> Up {
@@ -28,6 +30,7 @@ pub(super) fn for_create(args: Create) -> Up {
         quiet_pull: args.quiet_pull,
         remove_orphans: args.remove_orphans,
         scale: args.scale,
+        trust_folder: args.trust_folder,
         services: args.services,
         ..Up::default()
     }
@@ -39,6 +42,61 @@ pub(super) fn for_scale(Scale { no_deps, counts: scale }: Scale) -> Up {
 }
 
 pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
+    let (goal, build) = check_flags(args)?;
+    let files =
+        LoadOptions { services: args.services.clone(), skip_dependencies: args.no_deps, ..files };
+    let (project, mut stack) = load_stack(&files)?;
+    let stored = project_files::collect(&project, &files, &ctx.client);
+    let record = ProjectClient::new(&ctx.client, &stack.name, &[]);
+    if !args.trust_folder {
+        project_files::check_folder(
+            &stack.name,
+            &stored,
+            &record.state()?,
+            ", or add --trust-folder",
+            ctx,
+        )?;
+    } else if !args.dry_run {
+        record.change(&ProjectChange { restoring: Some(String::new()), ..<_>::default() })?;
+    }
+    args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
+    let named = full_names(&stack, &args.services);
+    build::set_output(&mut stack, args.quiet_build, true);
+    let is_recreated = |it: &String| {
+        if named.contains(it) { args.force_recreate } else { args.always_recreate_deps }
+    };
+    let mut options = DeployOptions {
+        goal,
+        timeout: args.wait_timeout.filter(|seconds| *seconds > 0),
+        dry_run: args.dry_run,
+        quiet: args.quiet_pull,
+        prune: args.remove_orphans || is_enabled(&project.environment, "COMPOSE_REMOVE_ORPHANS"),
+        ignore_orphans: is_enabled(&project.environment, "COMPOSE_IGNORE_ORPHANS"),
+        resolve_image: parse_pull_policy(args.pull.as_deref())?,
+        with_registry_auth: true,
+        build,
+        recreated: full_names(&stack, &[]).into_iter().filter(is_recreated).collect(),
+        keep_definitions: args.no_recreate,
+        change_addresses: !args.no_recreate,
+        no_start: args.no_start,
+        files: Some(stored),
+        ..DeployOptions::default()
+    };
+    if let Some(key) = &args.exit_code_from
+        && !named.contains(&stack.services[position(&stack, key)?].spec.name)
+    {
+        return Err(plain(format!("--exit-code-from needs {key} among the named services")));
+    }
+    if args.renew_anon_volumes && !args.dry_run {
+        renew_volumes(ctx, &mut stack, &named, &mut options)?;
+    }
+    if goal != Goal::Written || args.dry_run || args.no_start {
+        return deploy(ctx, stack, &options);
+    }
+    Attached::new(args, &project, &stack)?.run(ctx, stack, &options)
+}
+
+fn check_flags(args: &Up) -> Result<(Goal, BuildPolicy), CliError> {
     let goal = match (args.wait, args.detach) {
         _ if args.no_start => Goal::Written,
         (true, _) => Goal::Healthy,
@@ -61,44 +119,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         (false, true) => BuildPolicy::Never,
         (false, false) => BuildPolicy::Missing,
     };
-    let files =
-        LoadOptions { services: args.services.clone(), skip_dependencies: args.no_deps, ..files };
-    let (project, mut stack) = load_stack(&files)?;
-    args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
-    let named = full_names(&stack, &args.services);
-    build::set_output(&mut stack, args.quiet_build, true);
-    let is_recreated = |it: &String| {
-        if named.contains(it) { args.force_recreate } else { args.always_recreate_deps }
-    };
-    let mut options = DeployOptions {
-        goal,
-        timeout: args.wait_timeout.filter(|seconds| *seconds > 0),
-        dry_run: args.dry_run,
-        quiet: args.quiet_pull,
-        prune: args.remove_orphans || is_enabled(&project.environment, "COMPOSE_REMOVE_ORPHANS"),
-        ignore_orphans: is_enabled(&project.environment, "COMPOSE_IGNORE_ORPHANS"),
-        resolve_image: parse_pull_policy(args.pull.as_deref())?,
-        with_registry_auth: true,
-        build,
-        recreated: full_names(&stack, &[]).into_iter().filter(is_recreated).collect(),
-        keep_definitions: args.no_recreate,
-        change_addresses: !args.no_recreate,
-        no_start: args.no_start,
-        files: Some(project_files::collect(&project, &files, &ctx.client)),
-        ..DeployOptions::default()
-    };
-    if let Some(key) = &args.exit_code_from
-        && !named.contains(&stack.services[position(&stack, key)?].spec.name)
-    {
-        return Err(plain(format!("--exit-code-from needs {key} among the named services")));
-    }
-    if args.renew_anon_volumes && !args.dry_run {
-        renew_volumes(ctx, &mut stack, &named, &mut options)?;
-    }
-    if goal != Goal::Written || args.dry_run || args.no_start {
-        return deploy(ctx, stack, &options);
-    }
-    Attached::new(args, &project, &stack)?.run(ctx, stack, &options)
+    Ok((goal, build))
 }
 
 /// Removes the `named` services with their anonymous volumes, once the deploy is known to be valid.

@@ -14,11 +14,13 @@ use crate::cli::args::container::{ContainerCommand, Inspect, Logs, Port, Restart
 use crate::cli::attach::{self, exec};
 use crate::cli::client::{Client, Payload, container_path, encode};
 use crate::cli::context::Context;
+use crate::cli::deploy::apply::files;
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;
 use crate::cli::output::{age, format, log_stream};
+use crate::model::compose_labels::project_and_service;
 use crate::model::engine::container::{ContainerInspect, ContainerWait, PortBinding};
-use crate::model::engine::stream::DETAIL_TASK;
+use crate::model::engine::stream::{DETAIL_NODE, DETAIL_TASK};
 use crate::model::engine::task::Task;
 use crate::model::kind::ServiceKind;
 use crate::model::task::TaskState;
@@ -42,7 +44,7 @@ pub(crate) fn run(command: ContainerCommand, ctx: &mut Context) -> Result<(), Cl
         ContainerCommand::Start(args) if args.attach || args.interactive => {
             run::start_attached(&args, ctx)
         }
-        ContainerCommand::Start(args) => post_each(&args.containers, "start", ctx),
+        ContainerCommand::Start(args) => start_each(&args.containers, "start", ctx),
         ContainerCommand::Unpause(args) => post_each(&args.containers, "unpause", ctx),
         ContainerCommand::Wait(args) => for_each(&args.containers, ctx, &|name, ctx| {
             ctx.print_line(&wait(&ctx.client, name)?.to_string())
@@ -57,7 +59,7 @@ pub(crate) fn run(command: ContainerCommand, ctx: &mut Context) -> Result<(), Cl
         ContainerCommand::Logs(args) => logs(&args, ctx),
         ContainerCommand::Ls(args) => ls::run(&args, ctx),
         ContainerCommand::Restart(Restart { signal, timeout, containers }) => {
-            post_each(&containers, &format!("restart?{}", query(signal, timeout)), ctx)
+            start_each(&containers, &format!("restart?{}", query(signal, timeout)), ctx)
         }
         ContainerCommand::Stats(args) => stats::run(&args, ctx),
         ContainerCommand::Top(args) => top::run(&args, ctx),
@@ -78,11 +80,37 @@ pub(super) fn post_each(
     action: &str,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
+    for_each(containers, ctx, &|name, ctx| post(name, action, ctx))
+}
+
+/// Like [`post_each`]. A Compose container on another node first gets the edits of its project's folder.
+fn start_each(containers: &[String], action: &str, ctx: &mut Context) -> Result<(), CliError> {
     for_each(containers, ctx, &|name, ctx| {
-        // A stop can outlast the timeout of a buffered response.
-        ctx.client.stream("POST", &container_path(name, action), Payload::None)?;
-        ctx.print_line(name)
+        let found: ContainerInspect =
+            ctx.client.get(&container_path(name, "json")).unwrap_or_default();
+        let labels = &found.config.labels;
+        let names =
+            project_and_service(labels).filter(|_| ServiceKind::of(labels) == ServiceKind::Compose);
+        // Only a manager with a leader finds another node's container, so no request below waits for one.
+        if let Some((project, key)) = names
+            && found.mounts.iter().any(|it| it.r#type == "bind")
+            && labels.get(DETAIL_NODE) != Some(&ctx.client.brief_info()?.swarm.node_id)
+        {
+            files::refresh(
+                project,
+                None,
+                &[format!("{project}_{key}")].into(),
+                &mut ctx.for_progress(),
+            )?;
+        }
+        post(name, action, ctx)
     })
+}
+
+fn post(name: &str, action: &str, ctx: &mut Context) -> Result<(), CliError> {
+    // A stop can outlast the timeout of a buffered response.
+    ctx.client.stream("POST", &container_path(name, action), Payload::None)?;
+    ctx.print_line(name)
 }
 
 /// Also waits a moment for the managers to learn of the exit, which frees the container's ports.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 pub(super) use self::promote::{promote, promote_after_loss};
 use crate::base::escape;
 use crate::base::units::{bytes_size, human_size_3};
-use crate::cli::args::standby::{Add, Rm, StandbyCommand};
+use crate::cli::args::standby::{Add, AddFlags, Ls, Rm, StandbyCommand};
 use crate::cli::client::data::feature_level;
 use crate::cli::client::query::resolve_node;
 use crate::cli::client::standbys::{PATH, fetch};
@@ -62,14 +62,39 @@ const LISTING: Listing<'_> = Listing {
 pub(super) fn run(command: StandbyCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         StandbyCommand::Add(args) => add(&args, ctx),
-        StandbyCommand::Ls(args) => {
-            let standbys = detached::list_with_standbys(&ctx.client)?;
-            let rows: Vec<Row> = standbys.iter().map(standby_row).collect();
-            ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)?;
-            standbys.iter().filter(|_| !args.quiet).try_for_each(|it| print_notices(it, ctx))
-        }
+        StandbyCommand::Ls(args) => list(&args, &detached::list_with_standbys(&ctx.client)?, ctx),
         StandbyCommand::Rm(args) => remove(&args, ctx),
     }
+}
+
+pub(super) fn list(args: &Ls, standbys: &[Standby], ctx: &mut Context) -> Result<(), CliError> {
+    let rows: Vec<Row> = standbys.iter().map(standby_row).collect();
+    ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)?;
+    standbys.iter().filter(|_| !args.quiet).try_for_each(|it| print_notices(it, ctx))
+}
+
+/// The request without a name. `resolve` gives the volume or path that the user means.
+pub(super) fn request(
+    flags: &AddFlags,
+    resolve: &dyn Fn(&str) -> String,
+    client: &Client,
+) -> Result<StandbyRequest, CliError> {
+    let set = |flag: Option<i64>| {
+        flag.map(u64::try_from)
+            .transpose()
+            .map_err(|_error| plain("durations and sizes cannot be negative"))
+    };
+    let settings = StandbySettings {
+        interval: set(flags.interval)?,
+        failover_after: set(flags.failover_after)?,
+        max_age: set(flags.max_age)?,
+        max_pause: set(flags.max_pause)?,
+        history_bytes: set(flags.history_size)?,
+    };
+    let [exclude, include] =
+        [&flags.exclude, &flags.include].map(|all| all.iter().map(|it| resolve(it)).collect());
+    let node = node_id(client, flags.node.as_deref())?.unwrap_or_default();
+    Ok(StandbyRequest { node, settings, exclude, include, ..StandbyRequest::default() })
 }
 
 fn print_notices(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
@@ -82,71 +107,77 @@ fn print_notices(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
-    let (name, node) = (normalize(&args.volume), node_id(&ctx.client, args.node.as_deref())?);
+    let (name, mut request) =
+        (normalize(&args.volume), request(&args.flags, &normalize, &ctx.client)?);
+    let node = request.node.clone();
     let is_meant = |standby: &Standby| {
         standby.covers(&name)
             && standby.state != StandbyState::Removing
-            && node.as_ref().is_none_or(|id| [&standby.node_id, &standby.holder_id].contains(&id))
+            && (node.is_empty() || [&standby.node_id, &standby.holder_id].contains(&&node))
     };
-    let old = fetch(&ctx.client)?.into_iter().find(is_meant).unwrap_or_default().settings;
+    let mut old = fetch(&ctx.client)?.into_iter().find(is_meant).unwrap_or_default().settings;
     // A default maximum age follows a new interval.
     let default_age = Settings { max_age: None, ..Settings::from(&old) }.max_age().as_nanos();
-    let set = |flag: Option<i64>, old: Option<u64>| {
-        let new = flag.map(u64::try_from).transpose();
-        new.map(|it| it.or(old)).map_err(|_error| plain("durations and sizes cannot be negative"))
-    };
-    let settings = StandbySettings {
-        interval: set(args.interval, old.interval)?,
-        failover_after: set(args.failover_after, old.failover_after)?.filter(|it| *it > 0),
-        max_age: set(args.max_age, old.max_age.filter(|it| *it != default_age))?,
-        max_pause: set(args.max_pause, old.max_pause)?,
-        history_bytes: set(args.history_size, old.history_bytes)?,
-    };
-    let changes_delay = settings.failover_after != old.failover_after;
-    let [exclude, include] =
-        [&args.exclude, &args.include].map(|all| all.iter().map(|it| normalize(it)).collect());
-    let node = node.clone().unwrap_or_default();
-    let request = StandbyRequest { name: name.clone(), node, settings, exclude, include };
+    old.max_age.take_if(|it| *it == default_age);
+    (request.name, request.settings) = (name.clone(), request.settings.or(&old));
+    let changes_delay = request.settings.failover_after != old.failover_after;
     send_add(&ctx.client, &request)?;
     let mut added =
         fetch(&ctx.client)?.into_iter().find(is_meant).ok_or_else(|| no_standby(&name))?;
     // The list of data changes only with the next round.
     added.data.retain(|it| !added.excluded.contains(it) && !request.include.contains(it));
     added.data.extend(request.include);
-    ctx.print_error(&format!(
-        "{} keeps a copy of {} from {}.",
-        added.node_name,
-        names(&added),
-        added.holder_name
-    ))?;
+    explain_added(&added, changes_delay, ctx)?;
     explain_exclusions(&added, ctx)?;
-    if added.state != StandbyState::Incomplete {
-        warn_if_stalled(&added, ctx)?;
-    }
-    warn_if_no_failover(&added, ctx)?;
-    if changes_delay && added.failover_obstacle.is_empty() {
-        ctx.print_error("Its services restart once if this changes their lease.")?;
-        explain_lease(&added, ctx)?;
-    }
-    if !args.detach && added.state == StandbyState::Incomplete {
-        ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
-        let last_progress = Cell::new(Instant::now());
-        let is_done = |it: &Standby| {
-            if it.problem.is_empty() {
-                last_progress.set(Instant::now());
-            }
-            it.state != StandbyState::Incomplete || last_progress.get().elapsed() > PROBLEM_WAIT_MAX
-        };
-        let last = watch(&added, &is_done, ctx)?;
-        let last = last.ok_or_else(|| no_standby(&name))?;
-        if last.state == StandbyState::Incomplete {
-            return Err(plain(format!(
-                "the first copy fails, and is being retried: {}",
-                escape::single_line(&last.problem)
-            )));
-        }
+    if !args.flags.detach && added.state == StandbyState::Incomplete {
+        wait_for_copy(&added, &[], ctx)?;
     }
     ctx.print_line(&name)
+}
+
+pub(super) fn explain_added(
+    added: &Standby,
+    changes_delay: bool,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let Standby { node_name, holder_name, .. } = added;
+    ctx.print_error(&format!("{node_name} keeps a copy of {} from {holder_name}.", names(added)))?;
+    if added.state != StandbyState::Incomplete {
+        warn_if_stalled(added, ctx)?;
+    }
+    warn_if_no_failover(added, ctx)?;
+    if changes_delay && added.failover_obstacle.is_empty() {
+        ctx.print_error("Its services restart once if this changes their lease.")?;
+        explain_lease(added, ctx)?;
+    }
+    Ok(())
+}
+
+/// Waits until the standby has a complete copy that includes `data`.
+pub(super) fn wait_for_copy(
+    standby: &Standby,
+    data: &[String],
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
+    let is_complete = |it: &Standby| {
+        it.state != StandbyState::Incomplete && data.iter().all(|name| it.covers(name))
+    };
+    let last_progress = Cell::new(Instant::now());
+    let is_done = |it: &Standby| {
+        if it.problem.is_empty() {
+            last_progress.set(Instant::now());
+        }
+        is_complete(it) || last_progress.get().elapsed() > PROBLEM_WAIT_MAX
+    };
+    let last = watch(standby, &is_done, ctx)?.ok_or_else(|| no_standby(&standby.name))?;
+    if is_complete(&last) {
+        return Ok(());
+    }
+    Err(plain(format!(
+        "the first copy fails, and is being retried: {}",
+        escape::single_line(&last.problem)
+    )))
 }
 
 /// Refuses exclusions that an older daemon would ignore.
@@ -165,26 +196,37 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
         return copy.remove(args.force, ctx);
     }
     let standby = find(&ctx.client, &name, args.node.as_deref())?;
-    let mut warning = format!(
-        "WARNING! This deletes the copy of {} on {}, with its restore points.",
-        names(&standby),
-        standby.node_name
-    );
-    if !standby.can_copy && !standby.problem.is_empty() {
-        warning +=
-            &format!("\nIt may be the only intact copy: {}", escape::single_line(&standby.problem));
-    }
-    if !args.force && !confirm(ctx, &warning)? {
+    delete(&[standby], args.force, ctx)?;
+    ctx.print_line(&name)
+}
+
+pub(super) fn delete(standbys: &[Standby], force: bool, ctx: &mut Context) -> Result<(), CliError> {
+    let warning = |standby: &Standby| {
+        let (data, node, problem) =
+            (names(standby), &standby.node_name, escape::single_line(&standby.problem));
+        let is_last = !standby.can_copy && !problem.is_empty();
+        let risk = if is_last {
+            format!("\nIt may be the only intact copy: {problem}")
+        } else {
+            String::new()
+        };
+        format!(
+            "WARNING! This deletes the copy of {data} on {node}, with its restore points.{risk}"
+        )
+    };
+    if !force && !confirm(ctx, &Vec::from_iter(standbys.iter().map(warning)).join("\n"))? {
         return Err(plain("the standby was not removed"));
     }
-    ctx.client.delete(&format!("{PATH}/{}", standby.id))?;
-    if let Some(left) = watch(&standby, &|it| !it.problem.is_empty(), ctx)? {
-        ctx.print_error(&format!(
-            "The copy will be deleted later: {}",
-            escape::single_line(&left.problem)
-        ))?;
+    for standby in standbys {
+        ctx.client.delete(&format!("{PATH}/{}", standby.id))?;
+        if let Some(left) = watch(standby, &|it| !it.problem.is_empty(), ctx)? {
+            ctx.print_error(&format!(
+                "The copy will be deleted later: {}",
+                escape::single_line(&left.problem)
+            ))?;
+        }
     }
-    ctx.print_line(&name)
+    Ok(())
 }
 
 /// Such as `pi3 (current, 12s old)`.
@@ -261,7 +303,7 @@ fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliE
     }
 }
 
-fn node_id(client: &Client, node: Option<&str>) -> Result<Option<String>, CliError> {
+pub(super) fn node_id(client: &Client, node: Option<&str>) -> Result<Option<String>, CliError> {
     let Some(node) = node else { return Ok(None) };
     Ok(Some(client.get::<Node>(&format!("/nodes/{}", encode(&resolve_node(client, node)?)))?.id))
 }

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 
+pub(super) use self::node::wait_until_listed;
 use super::standby::normalize;
 use crate::archive::{ArchiveError, copy_backup};
 use crate::base::units::human_size;

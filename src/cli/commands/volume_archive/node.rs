@@ -133,16 +133,8 @@ impl Target {
     /// Waits until the leader lists this node's copy, because the scheduler ignores it until then.
     /// Returns false if the node is in a swarm and `manager` cannot confirm that.
     pub(super) fn wait_until_listed(&self, manager: &Client, volume: &str) -> bool {
-        let is_copy = |it: &ClusterVolume| it.name == volume && it.node_id == self.node_id;
-        let started = Instant::now();
-        while self.can_list && started.elapsed() < REPORT_WAIT_MAX {
-            let listed = manager.get::<ClusterVolumeList>("/skep/volumes");
-            if listed.is_ok_and(|listed| listed.volumes.iter().any(is_copy)) {
-                return true;
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
         self.node_id.is_empty()
+            || (self.can_list && wait_until_listed(manager, &self.node_id, volume))
     }
 
     /// Names the node in an error that does not make sense without it.
@@ -156,6 +148,25 @@ impl Target {
             error => error,
         }
     }
+}
+
+pub(in crate::cli::commands) fn wait_until_listed(
+    manager: &Client,
+    node_id: &str,
+    volume: &str,
+) -> bool {
+    let is_copy = |it: &ClusterVolume| it.name == volume && it.node_id == node_id;
+    let started = Instant::now();
+    while started.elapsed() < REPORT_WAIT_MAX {
+        if manager
+            .get::<ClusterVolumeList>("/skep/volumes")
+            .is_ok_and(|it| it.volumes.iter().any(is_copy))
+        {
+            return true;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    false
 }
 
 fn node_names(copies: &[ClusterVolume]) -> String {

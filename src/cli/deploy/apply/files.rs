@@ -1,14 +1,22 @@
 //! Copies edited configuration from the project folder to the nodes of its services.
 
+use std::path::{Path, PathBuf};
+
 use super::failed_to;
-use crate::base::collections::BTreeMap;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
+use crate::cli::client::project::ProjectClient;
 use crate::cli::client::{Payload, encode};
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
+use crate::cli::deploy::cluster;
+use crate::cli::deploy::plan::data;
+use crate::cli::deploy::plan::services::ServicePlan;
+use crate::cli::error::{CliError, plain};
 use crate::cli::export_stream::ExportStream;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::model::engine::deploy::DeployPlan;
+use crate::model::engine::service::Service;
+use crate::model::local_data::DataLabels;
 
 pub(crate) fn copy(plan: &DeployPlan, ctx: &mut Context) -> Result<(), CliError> {
     let copies = plan.copies.iter().map(|it| ((&it.path, &it.node_id), &it.service));
@@ -19,12 +27,60 @@ pub(crate) fn copy(plan: &DeployPlan, ctx: &mut Context) -> Result<(), CliError>
     Ok(())
 }
 
-/// Copies a small file or directory from the CLI's own node to the same path on another node. Tasks
+/// Copies a file or directory from the CLI's own node to the same path on another node. Tasks
 /// that mount it there see the new version after a restart.
 fn copy_path(ctx: &mut Context, path: &str, to_node_id: &str) -> Result<(), CliError> {
     let route = format!("/skep/volumes/{}/archive", encode(path));
     let body = ctx.client.stream("GET", &format!("{route}?noPause=true"), Payload::None)?.body;
-    let mut reader = ExportStream::new(body, None, ProgressBar::new("Copying", None).quiet(true));
+    let mut reader = ExportStream::new(body, None, ProgressBar::new("Copying", None));
     let payload = Payload::Tar { reader: &mut reader, source_name: path };
     ctx.client.on_node(to_node_id).stream("PUT", &format!("{route}?update=true"), payload).map(drop)
+}
+
+/// Brings edits in a project's folder to those of the named services that run on other nodes. Without a
+/// `directory`, the folder is the last one from which the project was deployed, if this node has that.
+pub(crate) fn refresh(
+    project: &str,
+    directory: Option<&Path>,
+    names: &BTreeSet<String>,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    if ctx.client.is_remote() || names.is_empty() {
+        return Ok(());
+    }
+    let directory = match directory {
+        Some(path) => Some(path.to_owned()),
+        None => {
+            let last = ProjectClient::new(&ctx.client, project, &[]).state()?.folders.pop();
+            last.filter(|it| !it.is_on_other_node).map(|it| PathBuf::from(it.path))
+        }
+    };
+    let Some(directory) = directory else { return Ok(()) };
+    let plan_service = |current: Service| {
+        let mut plan = ServicePlan::default();
+        plan.desired.is_skipped = !names.contains(&current.spec.name);
+        let binds = DataLabels::read(&current.spec.labels).binds.into_iter().map(PathBuf::from);
+        plan.desired.local_paths = binds.filter(|path| path.starts_with(&directory)).collect();
+        plan.desired.spec = current.spec;
+        plan
+    };
+    let mut services = Vec::from_iter(
+        cluster::list(&ctx.client, "/services", project)?.into_iter().map(plan_service),
+    );
+    services.retain(|service| !service.desired.local_paths.is_empty());
+    if services.iter().all(|service| service.desired.is_skipped) {
+        return Ok(());
+    }
+    let mut plan = data::fetch(&ctx.client, &services, &<_>::default())?;
+    for (service, data) in services.iter().zip(&plan.services).filter(|it| !it.0.desired.is_skipped)
+    {
+        if let Some(error) = data.errors.first().filter(|_| data.has_unused_files) {
+            return Err(plain(format!("service {}: {error}", service.name())));
+        }
+        let warn =
+            |warning| ctx.print_error(&format!("WARNING: service {}: {warning}", service.name()));
+        data.warnings.iter().try_for_each(warn)?;
+    }
+    plan.copies.retain(|copy| names.contains(&copy.service));
+    copy(&plan, ctx)
 }

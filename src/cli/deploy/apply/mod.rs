@@ -32,6 +32,7 @@ pub(super) fn apply(
     if let Some(files) = &options.files {
         project_files::store(&plan.stack, files, ctx)?;
     }
+    standbys::record_pending(&plan, ctx)?;
     plan.owners.drain(..).try_for_each(|owner| share_network(owner, ctx))?;
     if plan.addresses.is_empty() {
         create_networks(ctx, &plan)?;
@@ -69,7 +70,7 @@ pub(super) fn apply(
     // Another node's tag would otherwise undo the change at the next deploy from there.
     let moved = plan.services.iter().filter(|it| it.moves_tag && rollout.is_ok());
     move_tags(&moved.map(|it| image_of(&it.desired.spec)).collect(), ctx);
-    let standbys = standbys::apply(&plan.services, ctx);
+    let standbys = standbys::apply(&plan, options.no_start, ctx);
     if let (Err(_), Err(error)) = (&rollout, &standbys) {
         ctx.print_error(&format!("WARNING: {error}"))?;
     }

@@ -6,11 +6,14 @@ use crate::base::base64;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
 use crate::cli::deploy::load::LoadOptions;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, plain};
 use crate::compose::load::STANDARD_INPUT;
 use crate::compose::project::{Files, Project};
 use crate::compose::translate::clean;
-use crate::model::engine::project::{FILES_BYTES_MAX, ProjectFile, ProjectFiles};
+use crate::model::engine::project::{
+    FILES_BYTES_MAX, ProjectFile, ProjectFiles, ProjectFolder, ProjectState,
+};
+use crate::model::volume::argument;
 
 pub(crate) fn path(project: &str) -> String {
     format!("/skep/project-files?name={}", encode(project))
@@ -50,6 +53,45 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions, client: &Client) ->
     files.retain(|file| missing.iter().any(|it| *it == Path::new(&file.path)));
     files.extend(load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)));
     ProjectFiles { directory: project.directory.display().to_string(), options, files }
+}
+
+/// Refuses a folder whose files another one has replaced since, or whose restore has not ended.
+/// `escape` ends the error, and says how to overrule it.
+pub(crate) fn check_folder(
+    name: &str,
+    files: &ProjectFiles,
+    state: &ProjectState,
+    escape: &str,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    if !state.restoring.is_empty() {
+        return Err(plain(format!(
+            "the restore of project {name} has not ended, so its data may be a mixture: run 'skep \
+             compose restore {}' again{escape}",
+            argument(&state.restoring)
+        )));
+    }
+    let is_here = |it: &ProjectFolder| !it.is_on_other_node && it.path == files.directory;
+    let checksum = files.checksum();
+    let Some(last) = state.folders.last().filter(|it| !is_here(it) && it.checksum != checksum)
+    else {
+        return Ok(());
+    };
+    let place =
+        if last.node_name.is_empty() { String::new() } else { format!(" on {}", last.node_name) };
+    let cause =
+        format!("project {name} was last deployed with other files, from {}{place}", last.path);
+    if state.folders.iter().any(|it| it.checksum == checksum && is_here(it)) {
+        let output = if last.path == files.directory { "" } else { " -o ." };
+        return Err(plain(format!(
+            "this folder is outdated: {cause}. Get those with 'skep compose checkout --force{output} \
+             {name}'{escape}"
+        )));
+    }
+    if state.folders.iter().any(|it| is_here(it) && it.checksum != last.checksum) {
+        ctx.print_error(&format!("WARNING: {cause}, whose changes this folder may lack"))?;
+    }
+    Ok(())
 }
 
 /// Replaces the stored files. A failure is only a warning, because the services do not need them.

@@ -1,30 +1,94 @@
-//! Adds the standbys that a file asks for. A deploy never removes one, because that deletes data.
+//! Adds the standbys that a file or `compose standby add` asks for. A deploy never removes one, because that deletes data.
 //!
 //! If the data itself is on the node that the file names, the standby goes to another node.
 
 use std::time::{Duration, Instant};
 
 use crate::cli::client::data::feature_level;
+use crate::cli::client::project::ProjectClient;
 use crate::cli::client::standbys::{PATH, fetch};
 use crate::cli::context::Context;
+use crate::cli::deploy::plan::Plan;
 use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::deploy::spec::mounts;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::standby::{
-    explain_exclusions, explain_lease, warn_if_no_failover, warn_if_stalled,
+    explain_exclusions, explain_lease, explain_left_out, warn_if_no_failover, warn_if_stalled,
 };
 use crate::compose::stack::Standby;
 use crate::model::engine::node::Node;
+use crate::model::engine::project::{ProjectChange, ProjectState};
 use crate::model::engine::standby as json;
 use crate::model::engine::state::StandbyState;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::local_data::path_volume_name;
 use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Settings};
 
 /// How long a deploy waits for the scheduler to claim the data.
 const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) fn apply(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
+/// Records the standbys of the file that do not exist, so that the cluster check reports a deploy that
+/// ends before it has added them.
+pub(super) fn record_pending(plan: &Plan, ctx: &Context) -> Result<(), CliError> {
+    let Some(names) = plan.standby_names.clone() else { return Ok(()) };
+    let change = ProjectChange { pending_standbys: Some(names), ..<_>::default() };
+    ProjectClient::new(&ctx.client, &plan.stack, &[]).change(&change)
+}
+
+pub(super) fn apply(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliError> {
+    apply_file(&plan.services, ctx)?;
+    if plan.standby_names.as_ref().is_some_and(|it| !it.is_empty()) {
+        record_pending(plan, ctx)?;
+    }
+    plan.standby_names.iter().try_for_each(|_| close_gaps(plan, no_start, ctx))
+}
+
+/// A failure is only a warning, because the user has not asked this deploy for a standby.
+fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliError> {
+    let (project, start) = (ProjectClient::new(&ctx.client, &plan.stack, &[]), Instant::now());
+    let mut state = project.state()?;
+    if state.standby.is_wanted {
+        let singles = plan
+            .services
+            .iter()
+            .filter(|it| it.desired.spec.mode.replicated.iter().any(|it| it.replicas == Some(1)));
+        let of_images = singles.flat_map(|it| {
+            it.image_volumes.iter().map(|path| path_volume_name(it.name(), path, 1))
+        });
+        let of_images = Vec::from_iter(of_images);
+        let is_placed = |state: &ProjectState| {
+            !state.has_pending_claims
+                && of_images.iter().all(|name| state.groups.iter().any(|it| it.data.contains(name)))
+        };
+        while !no_start && !is_placed(&state) && start.elapsed() < CLAIM_WAIT_MAX {
+            std::thread::sleep(POLL_INTERVAL);
+            state = project.state()?;
+        }
+        if let Err(error) = project.add_standby(None) {
+            ctx.print_error(&format!("WARNING: {error}"))?;
+        }
+        let old = std::mem::replace(&mut state, project.state()?).standby;
+        for name in state.standby.covered.iter().filter(|it| !old.covered.contains(it)) {
+            ctx.print_line(&format!("Adding {name} to the project's standby"))?;
+        }
+        let is_new = |name: &String| plan.services.iter().any(|it| it.adds_mount(name));
+        explain_left_out(
+            &mut state.standby.left_out.iter().filter(|it| is_new(&it.name)),
+            "standby",
+            ctx,
+        )?;
+    }
+    // The plan has already warned of a file's standby that cannot exist yet.
+    if state.standby.problem.is_empty()
+        || (state.standby.ids.is_empty() && !state.standby.is_wanted)
+    {
+        return Ok(());
+    }
+    ctx.print_error(&format!("WARNING: {}", state.standby.problem))
+}
+
+fn apply_file(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
     apply_exclusions(services, ctx)?;
     let requested = || services.iter().flat_map(|it| &it.desired.standbys);
     if requested().next().is_none() || ctx.client.get::<Vec<Node>>("/nodes")?.len() < 2 {

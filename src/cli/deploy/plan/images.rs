@@ -19,6 +19,7 @@ use crate::model::engine::image::{ImageInspect, ImageVariants};
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
 use crate::model::image::reference::strip_digest;
+use crate::model::project_record::LABEL_RESTORED;
 
 /// Has the daemon check a spec. The second argument is the query of that request.
 pub(crate) type Check<'a> = &'a dyn Fn(&ServiceSpec, &str) -> Result<ServiceCheck, CliError>;
@@ -65,6 +66,15 @@ impl<'a> Images<'a> {
         let mut doubted = None;
         let current =
             current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
+        let is_restored =
+            |it: &&ServiceSpec| it.labels.contains_key(LABEL_RESTORED) && !desired.is_rebuilt;
+        if let Some(restored) = current
+            .filter(is_restored)
+            .filter(|_| self.options.resolve_image != Some(ResolveImage::Always))
+        {
+            images::copy_pin(&mut spec.task_template, &restored.task_template);
+            return check(spec, &skipped.parameter('?'));
+        }
         let is_required = is_compose && !desired.is_built && !desired.is_skipped;
         let required = if is_required { "&requireImage=1" } else { "" };
         if policy != ResolveImage::Always {

@@ -36,6 +36,8 @@ use crate::model::engine::deploy::{DeployContext, DeployPlan};
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::image::reference::{Reference, strip_digest};
+use crate::model::kind::ServiceKind;
+use crate::model::project_record::LEVEL as PROJECT_LEVEL;
 use crate::model::service::sharing::SERVICE_PREFIX;
 use crate::model::verdict::Verdict;
 
@@ -57,6 +59,8 @@ pub(crate) struct Plan {
     pub data: DeployPlan,
     /// Each service follows those that it waits for.
     pub services: Vec<ServicePlan>,
+    /// The data for which the file asks for a standby. `None` for `run`, or without a project's record.
+    pub standby_names: Option<Vec<String>>,
     /// Old versions of secrets and configs that not even a rollback needs.
     pub obsolete: Vec<Removal>,
 }
@@ -122,7 +126,7 @@ impl Plan {
         }
         load::report(diagnostics)?;
         warn(ctx, stack, &services, exited, options)?;
-        let mut plan = Self {
+        let plan = Self {
             stack: stack.name.clone(),
             defaults: stack.defaults,
             notes,
@@ -134,17 +138,18 @@ impl Plan {
             configs,
             data,
             services,
+            standby_names: standby_names(stack, &cluster),
             obsolete: Vec::new(),
         };
-        plan.find_obsolete(&retained, options.prune);
-        Ok(plan)
+        Ok(plan.with_obsolete(&retained, options.prune))
     }
 
-    fn find_obsolete(&mut self, retained: &[&Service], prune: bool) {
+    fn with_obsolete(mut self, retained: &[&Service], prune: bool) -> Self {
         if prune || self.services.iter().any(ServicePlan::needs_write) {
             let used = used_payloads(&self.services, retained);
             self.obsolete = [self.secrets.obsolete(&used), self.configs.obsolete(&used)].concat();
         }
+        self
     }
 
     /// The output of `--dry-run`.
@@ -184,6 +189,18 @@ impl Plan {
         lines.extend(self.obsolete.iter().map(remove));
         lines
     }
+}
+
+fn standby_names(stack: &Stack, cluster: &Cluster) -> Option<Vec<String>> {
+    let is_run = |kind: ServiceKind| kind.is_one_off() || kind.is_standalone();
+    let deployed = stack
+        .services
+        .iter()
+        .filter(|it| !it.is_skipped || cluster.service(&it.spec.name).is_some());
+    let names = deployed.flat_map(|it| &it.standbys).map(|it| it.request.name.clone());
+    (cluster.feature_level >= PROJECT_LEVEL
+        && !stack.services.iter().any(|it| is_run(it.spec.kind())))
+    .then(|| names.collect())
 }
 
 /// The services whose addresses the deploy can free.

@@ -15,7 +15,7 @@ use crate::cli::client::data::check_feature_level;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::{container, image_of, stack_of};
+use crate::cli::deploy::spec::{container, image_of, mounts, stack_of};
 use crate::cli::error::{CliError, report};
 use crate::cli::images::move_own_tag;
 use crate::compose::diagnostic::Diagnostics;
@@ -63,6 +63,11 @@ impl ServicePlan {
             .depends_on
             .iter()
             .filter(|it| Some(&it.service) != self.port_successor.as_ref())
+    }
+
+    pub(crate) fn adds_mount(&self, source: &str) -> bool {
+        let has_mount = |spec: &ServiceSpec| mounts(spec).iter().any(|it| it.source == source);
+        has_mount(&self.desired.spec) && !self.current.iter().any(|it| has_mount(&it.spec))
     }
 
     pub(crate) fn needs_write(&self) -> bool {

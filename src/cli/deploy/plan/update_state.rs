@@ -11,6 +11,7 @@ use crate::cli::images::copy_pin;
 use crate::compose::stack::{ResolveImage, Service as Wanted};
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 use crate::model::image::reference::Reference;
+use crate::model::project_record::LABEL_RESTORED;
 use crate::model::update_labels::UpdateLabels;
 
 /// The deployed and the removed services of the project of `spec`, without one-off tasks.
@@ -34,13 +35,13 @@ pub(crate) fn previous<'a>(desired: &Wanted, cluster: &'a Cluster) -> Option<&'a
     own.or_else(|| project.iter().find(|it| has_same_name(it, spec))).copied()
 }
 
-/// Whether the service gets another pulled image under the same tag.
+/// Whether the service gets another pulled image under the same tag, or that of a backup.
 pub(crate) fn moves_tag(previous: &ServiceSpec, desired: &Wanted) -> bool {
     let spec = &desired.spec;
     !desired.is_built
         && previous.name == spec.name
         && has_same_name(previous, spec)
-        && image_of(previous) != image_of(spec)
+        && (image_of(previous) != image_of(spec) || previous.labels.contains_key(LABEL_RESTORED))
         && image_of(spec).contains('@')
 }
 

@@ -1,6 +1,7 @@
 //! The state that the data rules read: a store, the nodes' liveness, and the changed records.
 
 use std::cell::OnceCell;
+use std::sync::Arc;
 
 use super::{LocalData, VolumeRecord, local_data, mounted_names};
 use crate::base::collections::BTreeMap;
@@ -10,7 +11,9 @@ use crate::logic::scheduler::NodeTable;
 use crate::logic::store::{Store, Stored};
 use crate::model::name::Name;
 use crate::model::node::{Availability, NodeDescription, NodeState};
-use crate::model::service::{Service, ServiceSpec};
+use crate::model::project_record::{self, ProjectRecord};
+use crate::model::resource::Resource;
+use crate::model::service::{Labels, Service, ServiceSpec};
 use crate::model::standby::Standby;
 use crate::model::task::Task;
 use crate::model::volume::{Claim, NodeVolume, is_bind};
@@ -26,15 +29,16 @@ pub struct Catalog<'a> {
     pub(crate) deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
     /// The records that replace those of the store.
     pub(crate) changed: BTreeMap<String, VolumeRecord>,
-    /// These two are decoded on first use.
+    /// These three are decoded on first use.
     moves: OnceCell<Vec<VolumeMove>>,
     standbys: OnceCell<Vec<Standby>>,
+    projects: OnceCell<BTreeMap<String, ProjectRecord>>,
 }
 
 impl<'a> Catalog<'a> {
     pub(crate) fn new(store: &'a Store, nodes: Option<&'a NodeTable>) -> Self {
-        let (moves, standbys) = (OnceCell::new(), OnceCell::new());
-        Self { store, nodes, deferred: None, changed: BTreeMap::new(), moves, standbys }
+        let (moves, standbys, projects) = Default::default();
+        Self { store, nodes, deferred: None, changed: BTreeMap::new(), moves, standbys, projects }
     }
 
     /// Applies the rules to a view, outside the manager.
@@ -51,6 +55,7 @@ impl<'a> Catalog<'a> {
             changed: view.volumes.clone(),
             moves: view.volume_moves.clone().into(),
             standbys: view.standbys.clone().into(),
+            projects: decode_projects(&mut view.projects.iter()).into(),
             ..Catalog::new(&store, Some(&NodeTable::new(&store, &states)))
         })
     }
@@ -84,6 +89,18 @@ impl<'a> Catalog<'a> {
 
     pub(crate) fn standbys(&self) -> &[Standby] {
         self.standbys.get_or_init(|| self.store.standbys())
+    }
+
+    /// The records of Compose projects, by name.
+    pub(crate) fn projects(&self) -> &BTreeMap<String, ProjectRecord> {
+        self.projects.get_or_init(|| decode_projects(&mut self.store.resources()))
+    }
+
+    /// The labels of a service, or those that a project's record has of a removed one.
+    pub(crate) fn labels_of(&self, service: &str) -> Option<&Labels> {
+        let removed = || self.projects().values().flat_map(|it| &it.removed);
+        let recorded = || removed().find(|it| it.name == service).map(|it| &it.labels);
+        self.service(service).map(|it| &it.spec.labels).or_else(recorded)
     }
 
     /// Whether the cluster and these nodes have reached a feature level.
@@ -167,4 +184,13 @@ impl<'a> Catalog<'a> {
                 && mounted_names(task).any(|mounted| mounted == name)
         })
     }
+}
+
+fn decode_projects(
+    all: &mut dyn Iterator<Item = &Arc<Resource>>,
+) -> BTreeMap<String, ProjectRecord> {
+    let records = all.filter(|it| it.kind == project_record::RESOURCE_KIND);
+    records
+        .filter_map(|it| Some((it.name.clone(), ProjectRecord::decode(&it.payload).ok()?)))
+        .collect()
 }

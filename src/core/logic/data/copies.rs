@@ -110,15 +110,25 @@ impl Catalog<'_> {
         }
     }
 
-    /// Whether this is a bind source to which no service writes data. A removed one may have.
+    /// Whether this is a bind source to which no service writes data. A removed one may have, unless its
+    /// project's record shows that the leader has kept track of that.
     pub(crate) fn is_unwritten(&self, path: &str) -> bool {
         is_bind(path)
             && self.records(path).iter().filter(|it| contains(path, it.0)).all(|(path, record)| {
-                record.claims.iter().all(|claim| {
-                    self.service(&claim.service)
-                        .is_some_and(|it| !writes_data_to(&it.spec.task, path))
+                record.claims.iter().all(|claim| match self.service(&claim.service) {
+                    Some(service) => !writes_data_to(&service.spec.task, path),
+                    None => {
+                        !record.is_written
+                            && record.generation > 0
+                            && self.labels_of(&claim.service).is_some()
+                    }
                 })
             })
+    }
+
+    /// The same for a bind source or a volume. Only a writer claims a volume.
+    pub(crate) fn is_read_only(&self, name: &str) -> bool {
+        self.is_unwritten(name) || self.record(name).claims.is_empty()
     }
 
     /// What each node has to know: the copies that are claimed there, and those to set aside.

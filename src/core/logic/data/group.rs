@@ -2,17 +2,21 @@
 //!
 //! After a removal, the store keeps only a service's claims. They record no slot or spec version, so
 //! all claims with one service name on one node then form one group.
+//!
+//! A tool that mounts the folders of other projects, as in `/opt/stacks`, takes them along if it
+//! moves. They do not take it along, and so do not join each other through it.
 
 use super::sources::shared_data;
 use super::{Catalog, image_volumes, local_data, named_mounts};
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::scheduler::{check_fit, meets_constraints};
-use crate::model::local_data::{contains, overlaps, parse_volume_name};
+use crate::model::compose_labels::CONFIG_FILES;
+use crate::model::local_data::{LABEL_NAMESPACE, contains, overlaps, parse_volume_name};
 use crate::model::node::Availability;
 use crate::model::service::{Mode, Service, ServiceSpec};
 use crate::model::task::Task;
-use crate::model::volume::{describe, is_bind};
+use crate::model::volume::{Claim, describe, is_bind};
 use crate::model::volume_move::GROUP_MAX;
 
 /// A longer number in a name is not taken for a slot.
@@ -50,7 +54,10 @@ impl<'a> Group<'a> {
         while let Some(name) = group.names.get(next).cloned() {
             next += 1;
             for (service, shared) in &services {
-                let is_shared = shared.iter().any(|other| overlaps(&name, other));
+                let is_shared = shared.iter().any(|other| {
+                    overlaps(&name, other)
+                        && !catalog.is_above_project(service.spec.name.as_str(), other, &name)
+                });
                 let slots = if is_shared {
                     all_slots(catalog, service)
                 } else {
@@ -102,7 +109,12 @@ impl<'a> Group<'a> {
             removed.retain(|it| it.node == node && catalog.service(&it.service).is_none());
             for (other, record) in catalog.records("") {
                 let mut claims = removed.iter().filter_map(|it| record.claim_of(&it.service));
-                let is_nested = overlaps(&name, &other) && record.is_claimed_on(node);
+                let is_nested = overlaps(&name, &other)
+                    && record.is_claimed_on(node)
+                    && !record
+                        .claims
+                        .iter()
+                        .all(|it| catalog.is_above_project(&it.service, &other, &name));
                 if (is_nested || claims.any(|claim| claim.node == node))
                     && Self::on_node(catalog, std::slice::from_ref(&other), node).members.is_empty()
                 {
@@ -140,17 +152,20 @@ impl<'a> Group<'a> {
         if self.roots().len() > GROUP_MAX {
             return Err(format!("more than {GROUP_MAX} volumes would have to be copied together"));
         }
-        for Member { task, .. } in &self.members {
+        self.volumes_with_options().next().map_or(Ok(()), |name| {
+            Err(format!(
+                "volume {name:?} has driver options, so skep does not store its data: attach its \
+                 device to the other node, or use a plain volume or a bind mount"
+            ))
+        })
+    }
+
+    pub(crate) fn volumes_with_options(&self) -> impl Iterator<Item = String> {
+        let names = self.members.iter().flat_map(|Member { task, .. }| {
             let mounts = named_mounts(&task.spec).filter(|it| it.has_driver_options());
-            let mut names = mounts.filter(|it| it.is_node_local()).map(|it| it.name_for(task));
-            if let Some(name) = names.find(|name| self.names.contains(name)) {
-                return Err(format!(
-                    "volume {name:?} has driver options, so skep does not store its data: attach \
-                     its device to the other node, or use a plain volume or a bind mount"
-                ));
-            }
-        }
-        Ok(())
+            mounts.filter(|it| it.is_node_local()).map(|it| it.name_for(task))
+        });
+        names.filter(|name| self.names.contains(name))
     }
 
     /// Checks that no member is between two specs. A switch of nodes would replace a working task
@@ -173,7 +188,9 @@ impl<'a> Group<'a> {
     pub(crate) fn check_target(&self, catalog: &Catalog<'_>, to: NodeId) -> Result<(), String> {
         for (name, record) in catalog.records("") {
             if let Some(claim) = record.claims.iter().find(|claim| claim.node == to)
-                && self.names.iter().any(|own| overlaps(own, &name))
+                && self.names.iter().any(|own| {
+                    overlaps(own, &name) && !catalog.is_above_project(&claim.service, &name, own)
+                })
             {
                 let (data, host) = (describe(&name), catalog.node_name(to));
                 return Err(format!("service {} has its own {data} on {host}", claim.service));
@@ -188,9 +205,23 @@ impl<'a> Group<'a> {
 }
 
 impl Catalog<'_> {
+    /// Whether the path `outer` of the service `tool` contains `inner` and the Compose files of the
+    /// other projects that claim that.
+    pub(crate) fn is_above_project(&self, tool: &str, outer: &str, inner: &str) -> bool {
+        if outer == inner || !contains(outer, inner) {
+            return false;
+        }
+        let label = |service: &str, key: &str| self.labels_of(service)?.get(key);
+        let is_below = |Claim { service, .. }: &Claim| {
+            label(service, LABEL_NAMESPACE) != label(tool, LABEL_NAMESPACE)
+                && label(service, CONFIG_FILES).is_some_and(|files| contains(outer, files))
+        };
+        self.record(inner).claims.iter().any(is_below)
+    }
+
     /// Checks that the scheduler would put all members on a node, once that is connected and the
     /// replaced tasks have stopped.
-    pub(super) fn can_host(
+    pub(crate) fn can_host(
         &self,
         id: NodeId,
         members: &[&Member<'_>],
@@ -221,7 +252,7 @@ impl Catalog<'_> {
 
 /// The slots of a service whose tasks all run on one node. More than [`GROUP_MAX`] cannot have
 /// volumes of their own, so one further slot is enough to notice that.
-pub(super) fn all_slots(catalog: &Catalog<'_>, service: &Service) -> BTreeSet<u64> {
+pub(crate) fn all_slots(catalog: &Catalog<'_>, service: &Service) -> BTreeSet<u64> {
     let Mode::Replicated { replicas } = service.spec.mode else { return [1].into() };
     let count = usize::try_from(replicas).unwrap_or(usize::MAX).clamp(1, GROUP_MAX + 1);
     let active = catalog.store.tasks_of_service(service.id).filter(|task| task.is_active());

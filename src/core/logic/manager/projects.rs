@@ -6,7 +6,7 @@ use crate::model::compose_labels::PROJECT;
 use crate::model::entry::Change;
 use crate::model::kind::ServiceKind;
 use crate::model::object::{Object, ObjectId};
-use crate::model::project_record::{LEVEL, ProjectRecord, RECORDS_MAX, RESOURCE_KIND};
+use crate::model::project_record::{LEVEL, ProjectRecord, RESOURCE_KIND, evicted};
 use crate::model::resource::Resource;
 use crate::model::service::ServiceSpec;
 
@@ -28,10 +28,9 @@ impl Manager {
             labels: <_>::default(),
             payload: record.encode().ok()?,
         };
-        let records = || store.resources().filter(|it| it.kind == RESOURCE_KIND);
-        let is_full = old.is_none() && records().count() >= RECORDS_MAX;
-        let oldest = records().min_by_key(|it| it.meta.version).filter(|_| is_full);
-        let removal = oldest.map(|it| Change::Remove(ObjectId::Resource(it.id)));
+        let records = Vec::from_iter(store.resources().filter(|it| it.kind == RESOURCE_KIND));
+        let oldest = old.is_none().then(|| evicted(records.iter().map(|it| &***it))).flatten();
+        let removal = oldest.map(|id| Change::Remove(ObjectId::Resource(id)));
         Some(
             removal
                 .into_iter()

@@ -31,7 +31,7 @@ use crate::base::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use self::adopt::{RestartChain, adopt};
 pub(crate) use self::containers::execute as execute_replica_command;
-pub(crate) use self::moves::execute as execute_move_command;
+pub(crate) use self::moves::{check_start as check_move, execute as execute_move_command};
 pub(crate) use self::nodes::{
     ORPHAN_AFTER, affected_services, final_status, move_task, orphan_all,
 };

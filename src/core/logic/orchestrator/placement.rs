@@ -12,7 +12,7 @@ use crate::logic::data::locate::{group_nodes, locate};
 use crate::logic::data::named_mounts;
 use crate::logic::scheduler::MemoryPolicy;
 use crate::logic::{allocator, scheduler};
-use crate::model::local_data::LABEL_PREFERRED_NODE;
+use crate::model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::Mode;
 use crate::model::task::{Task, TaskState};
@@ -91,8 +91,16 @@ impl SlotHints {
         let choice = |task: &Task| task.service_labels.get(LABEL_PREFERRED_NODE)?.parse().ok();
         let is_left =
             |node| previous.is_some_and(|it| it.node == Some(node) && should_leave_node(tx, it));
+        let moves = |task: &Task| task.service_labels.get(LABEL_MOVES)?.parse::<u64>().ok();
+        let is_moved = previous.is_some_and(|it| moves(task).unwrap_or(0) > moves(it).unwrap_or(0));
+        // Further replicas spread, and only the user's move overrules a lack of memory.
+        let may_follow = |node| {
+            moves(task).is_none()
+                || (task.slot == 1 && (is_moved || !tx.lacks_memory(node, task.service)))
+        };
         let chosen = choice(task).filter(|node| !tx.is_disk_full(*node) && !is_left(*node));
-        let is_new = previous.and_then(choice) != chosen;
+        let is_new = is_moved || previous.and_then(choice) != chosen;
+        let chosen = chosen.filter(|node| may_follow(*node));
         let nodes = if is_new { [chosen, volume_node] } else { [volume_node, chosen] };
         let mut replaced = Vec::new();
         if task.desired < TaskState::Running {

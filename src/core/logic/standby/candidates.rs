@@ -12,8 +12,9 @@ pub(crate) fn find(
     name: &str,
     node: Option<NodeId>,
     excluded: &[String],
+    wanted: &[String],
 ) -> Result<Vec<Standby>, String> {
-    let (holder, group) = claimed_group(catalog, name)?;
+    let (holder, group) = claimed_group(catalog, name, wanted)?;
     if node == Some(holder) {
         return Err(format!("it is on {}: choose another node", catalog.node_name(holder)));
     }
@@ -36,6 +37,7 @@ pub(crate) fn find(
             is_unconfirmed: false,
             promotion: <_>::default(),
             excluded: excluded.to_vec(),
+            wanted: wanted.to_vec(),
         };
         let (plan, host) = (Plan::of(catalog, &record), catalog.node_name(node));
         let namesake = catalog.standbys().iter().find(|it| it.node == node && it.name == name);
@@ -57,6 +59,7 @@ pub(crate) fn find(
 pub(super) fn claimed_group<'a>(
     catalog: &Catalog<'a>,
     name: &str,
+    others: &[String],
 ) -> Result<(NodeId, Group<'a>), &'static str> {
     let holders = BTreeSet::from_iter(catalog.record(name).claims.iter().map(|it| it.node));
     let holder = *holders.first().ok_or(
@@ -66,6 +69,6 @@ pub(super) fn claimed_group<'a>(
     if holders.len() > 1 {
         return Err("services use separate copies on several nodes: give each its own name");
     }
-    let group = Group::on_node(catalog, &[name.to_owned()], holder);
+    let group = Group::on_node(catalog, &[&[name.to_owned()], others].concat(), holder);
     Ok((holder, group.with_removed_services(catalog, holder)))
 }

@@ -17,7 +17,8 @@ use crate::model::volume::{Claim, argument, describe};
 
 /// The problem of a standby after the claims were released to its own node.
 pub(crate) const DISPLACED: &str = "services now use their own copy on the standby's node: save \
-    any restore point with 'skep volume restore --into', then remove the standby and add it again";
+    any restore point with 'skep volume restore --into', then remove the standby and add it again, \
+    as with 'skep compose standby rm' and 'skep compose standby add'";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
@@ -81,14 +82,15 @@ impl Plan {
         let held = tasks_on_data(store, holder, record).filter(|it| may_run(it));
         let held = held.filter_map(Task::lease).map(Lease::dead_after);
         let damage = data.iter().find_map(|name| catalog.problem(name, holder));
-        let damage =
-            damage.map(|it| format!("{it}. 'skep volume promote' uses the standby instead"));
+        let damage = damage.map(|it| {
+            format!("{it}. 'skep volume promote' uses the standby instead, {}", removal(record))
+        });
         let is_uncopied = |name: &&String| {
             catalog.record(name).is_claimed_on(holder)
                 && !record.copied.data.iter().any(|it| contains(it, name))
         };
         let busy = conflict(catalog, record, holder);
-        let source = busy.clone().or_else(|| check_source(catalog, holder, &group).err());
+        let source = busy.clone().or_else(|| check_source(catalog, record, holder, &group).err());
         Self {
             is_needed: services
                 .iter()
@@ -237,7 +239,7 @@ pub(crate) fn node_name(store: &Store, id: NodeId) -> String {
 
 /// The standby's group, with the sorted names of the data that it mounts now and that is not excluded.
 fn copied_group<'a>(catalog: &Catalog<'a>, record: &Standby, holder: NodeId) -> Group<'a> {
-    let mut group = Group::on_node(catalog, &record.copied.data, holder);
+    let mut group = Group::on_node(catalog, &record.named_data(), holder);
     let mounted = BTreeSet::from_iter(group.members.iter().flat_map(|it| mounted_names(&it.task)));
     group.names.retain(|name| {
         let is_needed = mounted.is_empty() || mounted.contains(name) || may_return(catalog, name);
@@ -283,13 +285,26 @@ fn conflict(catalog: &Catalog<'_>, record: &Standby, holder: NodeId) -> Option<S
     })
 }
 
-fn check_source(catalog: &Catalog<'_>, holder: NodeId, group: &Group<'_>) -> Result<(), String> {
+fn removal(record: &Standby) -> String {
+    format!("and 'skep volume standby rm {}' deletes it", argument(&record.name))
+}
+
+fn check_source(
+    catalog: &Catalog<'_>,
+    record: &Standby,
+    holder: NodeId,
+    group: &Group<'_>,
+) -> Result<(), String> {
     catalog.store.node(holder).ok_or("the node with the data was removed: promote the standby")?;
     check_level(catalog, holder)?;
     let first = group.names.iter().find(|name| catalog.record(name).is_claimed_on(holder));
-    let first = first.ok_or(
-        "no service claims the data any more: 'skep volume restore --into' brings it back",
-    )?;
+    let first = first.ok_or_else(|| {
+        format!(
+            "no service claims the data any more: 'skep compose standby add' protects a project in \
+             its new folder, 'skep volume restore --into' brings this copy back, {}",
+            removal(record)
+        )
+    })?;
     let mut tasks = catalog.store.tasks_of_node(holder).filter(|task| task.is_active());
     if group.members.is_empty()
         && !group.names.iter().any(|name| may_return(catalog, name))

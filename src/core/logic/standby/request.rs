@@ -5,13 +5,12 @@ use crate::base::id::NodeId;
 use crate::base::units::bytes_size;
 use crate::logic::data::{Catalog, Group};
 use crate::model::engine::standby::StandbyRequest;
-use crate::model::engine::volume::DataStatus;
+use crate::model::engine::volume::{DataSize, DataStatus};
 use crate::model::local_data::contains;
-use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, Standby, StandbyCommand};
+use crate::model::standby::{
+    EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, READ_ONLY_BYTES_MAX, Standby, StandbyCommand,
+};
 use crate::model::volume::{argument, describe};
-
-/// A new standby leaves out read-only data that is larger than this, unless the user includes it.
-const READ_ONLY_BYTES_MAX: u64 = 256 << 20;
 
 /// The command for a request: what the standby leaves out, and a node with room for the rest.
 /// `measure` asks a node about a name. What a node cannot measure counts as small enough.
@@ -25,24 +24,15 @@ pub fn add_command(
     measure: &dyn Fn(NodeId, &str) -> Option<DataStatus>,
 ) -> Result<StandbyCommand, String> {
     let (name, settings) = (request.name.clone(), (&request.settings).into());
-    let Ok((holder, group)) = claimed_group(catalog, &name) else {
-        return Ok(StandbyCommand::Add { name, node, settings, excluded: None });
+    let wanted = request.with.clone();
+    let Ok((holder, group)) = claimed_group(catalog, &name, &wanted) else {
+        return Ok(StandbyCommand::Add { name, node, settings, excluded: None, wanted });
     };
     let existing = catalog.standbys().iter().find(|standby| {
         let is_named = node.is_none_or(|id| id == standby.node || id == standby.copied.holder);
         is_named && standby.covers(&name) && catalog.store.node(standby.node).is_some()
     });
-    let excluding =
-        catalog.standbys().iter().find(|it| it.excludes(&name) && it.phase != Phase::Removing);
-    if let Some(other) =
-        excluding.filter(|_| existing.is_none()).and_then(|it| it.copied.data.first())
-    {
-        return Err(format!(
-            "the standby of its group leaves it out: run 'skep volume standby add --include {} {}'",
-            argument(&name),
-            argument(other)
-        ));
-    }
+    check_existing(catalog, &name, existing)?;
     let old = existing.map(|it| it.excluded.clone()).unwrap_or_default();
     let mut excluded = exclusions(&group, request, &old)?;
     let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));
@@ -58,16 +48,13 @@ pub fn add_command(
     added.retain(|root| existing.is_none_or(|it| !it.covers(root)));
     for root in added {
         let size = measure(holder, &root).and_then(|it| it.size).unwrap_or_default();
-        let is_large = size.bytes > READ_ONLY_BYTES_MAX || size.is_partial;
-        // Only a writer claims a volume.
-        let is_read_only = catalog.is_unwritten(&root) || catalog.record(&root).claims.is_empty();
-        if is_large && can_exclude && !is_wanted(&root) && is_read_only {
+        if can_exclude && !is_wanted(&root) && is_left_out(catalog, &root, &size) {
             excluded.push(root);
         } else {
             needed = needed.saturating_add(size.bytes);
         }
     }
-    let new = || find(catalog, &name, node, &excluded).unwrap_or_default();
+    let new = || find(catalog, &name, node, &excluded, &wanted).unwrap_or_default();
     let candidates = existing.map_or_else(new, |it| vec![it.clone()]);
     let shortage =
         |Standby { node, .. }: &Standby| {
@@ -89,7 +76,41 @@ pub fn add_command(
         node,
         settings,
         excluded: Some(excluded).filter(|it| *it != old),
+        wanted,
     })
+}
+
+/// Whether a standby leaves out data of this size unless the user includes it.
+pub(crate) fn is_left_out(catalog: &Catalog<'_>, name: &str, size: &DataSize) -> bool {
+    (size.bytes > READ_ONLY_BYTES_MAX || size.is_partial) && catalog.is_read_only(name)
+}
+
+/// Refuses a request that would seem to succeed without protecting `name`.
+fn check_existing(
+    catalog: &Catalog<'_>,
+    name: &str,
+    existing: Option<&Standby>,
+) -> Result<(), String> {
+    let excluding =
+        catalog.standbys().iter().find(|it| it.excludes(name) && it.phase != Phase::Removing);
+    let Some(Standby { node, .. }) = existing else {
+        return excluding.and_then(|it| it.copied.data.first()).map_or(Ok(()), |other| {
+            Err(format!(
+                "the standby of its group leaves it out: run 'skep volume standby add --include {} {}'",
+                argument(name),
+                argument(other)
+            ))
+        });
+    };
+    let host = catalog.node_name(*node);
+    let mut live = catalog.store.nodes().filter(|it| !catalog.is_down(it.id));
+    if catalog.is_down(*node) && live.any(|it| it.display_name() == host) {
+        return Err(format!(
+            "its standby is on an earlier {host}, which has joined again as a new node: run 'skep \
+             node rm {node}' first"
+        ));
+    }
+    Ok(())
 }
 
 /// The earlier exclusions, with the changes that the user asks for.

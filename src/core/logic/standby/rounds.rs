@@ -14,7 +14,8 @@ use crate::base::time::{Span, Time};
 use crate::model::restore_point::Reason;
 use crate::model::service::Labels;
 use crate::model::standby::{
-    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Round, Standby, Summary,
+    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Round, Settings, Standby,
+    Summary,
 };
 use crate::model::update_labels::POINT_REQUEST;
 
@@ -132,7 +133,8 @@ impl Rounds {
                 self.duration = now.since(start);
                 self.copied_at = start + summary.captured_after.min(self.duration);
                 (self.last, self.failures, self.error) = (Some((copied, summary)), 0, None);
-                (self.due, self.count) = (rest.max(start + interval), self.count + 1);
+                (self.due, self.count) =
+                    (rest.max(start + record.settings.spacing(summary.pause)), self.count + 1);
             }
             Err(error) => {
                 self.due =
@@ -183,7 +185,10 @@ impl Rounds {
         cx: &mut Context<'_>,
     ) -> Copied {
         let mut copied = self.last.as_ref().map_or(&record.copied, |it| &it.0).clone();
-        let max_age = record.settings.max_age();
+        // The default maximum age follows the rounds that a long pause has spaced out.
+        let interval =
+            record.settings.spacing(self.last.as_ref().map_or(Span::ZERO, |it| it.1.pause));
+        let max_age = Settings { interval, ..record.settings }.max_age();
         let allowed = if self.last.is_some() { max_age } else { max_age.min(FIRST_ROUND_TIMEOUT) };
         let limit = self.copied_at + allowed;
         let is_old = failed_since.map_or_else(|| cx.is_due(limit), |since| since >= limit);

@@ -67,6 +67,8 @@ engine! {
             /// Why the deploy must not go ahead.
             errors: Vec<String>,
             warnings: Vec<String>,
+            /// The error is about files in the project's folder that the service does not use.
+            has_unused_files: bool,
         }
     }
 }

@@ -53,6 +53,7 @@ engine! {
             /// Why services are held or cannot use their data, with the remedies.
             service_warnings: Vec<String>,
             standbys: Vec<super::standby::Standby>,
+            projects: Vec<super::project::ProjectNotice>,
         }
     }
 

@@ -19,6 +19,7 @@ pub mod network;
 pub mod node;
 pub mod payload;
 pub mod project;
+pub mod project_backup;
 pub mod reflect;
 pub mod restore;
 mod security_opt;

@@ -1,6 +1,7 @@
-//! The files of a Compose project, as the API sends them and the store keeps them.
+//! A Compose project in the API: its stored files, and the state of its data.
 
 use super::engine;
+use super::project_backup::SavedService;
 
 /// The kind of the store resources. Their name is the project's, and their payload is JSON.
 pub const RESOURCE_KIND: &str = "project-files";
@@ -31,5 +32,106 @@ engine! {
             data: String,
         }
         omit { is_executable: bool }
+    }
+
+    /// `GET /skep/project?name=NAME`. The parameter `service` names each service of the file, so that
+    /// the data of removed ones counts. With `to`, the manager checks a move to that node.
+    ProjectState {
+        omit {
+            groups: Vec<ProjectGroup>,
+            /// A task has yet to claim its data.
+            has_pending_claims: bool,
+            /// The mounts that may hold data, but belong to no group.
+            unclaimed: Vec<LeftOut>,
+            /// With `to`: the single replicas without data that may run there.
+            followers: Vec<String>,
+            /// With `to`: why the move cannot begin.
+            move_problems: Vec<String>,
+            standby: ProjectStandby,
+            /// The last one has the current files.
+            folders: Vec<ProjectFolder>,
+            /// The backup whose restore has not ended.
+            restoring: String,
+        }
+    }
+
+    /// Data that moves as one.
+    ProjectGroup {
+        omit {
+            node_id: String = "NodeID",
+            node_name: String,
+            /// The volumes and bind sources that the project mounts.
+            data: Vec<String>,
+            /// What moves, which includes the data of other projects in the group.
+            roots: Vec<String>,
+            /// The data to which no service writes.
+            read_only: Vec<String>,
+            /// The volumes with driver options, whose files skep does not store.
+            with_options: Vec<String>,
+            services: Vec<String>,
+            /// Why it has to stay on its node.
+            obstacle: String,
+            /// Why its data cannot be read now.
+            problem: String,
+        }
+    }
+
+    LeftOut {
+        always { name: String, reason: String }
+    }
+
+    ProjectStandby {
+        omit {
+            /// `compose standby add` has asked for one.
+            is_wanted: bool,
+            /// Of the standbys that keep some of the project's data.
+            ids: Vec<String> = "IDs",
+            /// The data that these are meant to copy.
+            covered: Vec<String>,
+            left_out: Vec<LeftOut>,
+            /// Why the project is only partly protected, with the remedy.
+            problem: String,
+        }
+    }
+
+    ProjectFolder {
+        omit {
+            /// Empty if the folder is not known to be on a node.
+            node_name: String,
+            is_on_other_node: bool,
+            path: String,
+            /// Of the files that were last deployed from it.
+            checksum: u32,
+        }
+    }
+
+    /// The body of `POST /skep/project?name=NAME`. An absent field changes nothing.
+    ProjectChange {
+        omit {
+            home: Option<String>,
+            forget_standby: bool,
+            /// The data for which the file asks for a standby.
+            pending_standbys: Option<Vec<String>>,
+            restoring: Option<String>,
+            /// The next deploy starts these images.
+            restored: Vec<SavedService>,
+        }
+    }
+
+    /// What the cluster check says about a project. Each text includes its command.
+    ProjectNotice {
+        omit { name: String, problem: String, hint: String }
+    }
+}
+
+impl ProjectFiles {
+    /// The same for equal files in any directory.
+    #[must_use]
+    pub fn checksum(&self) -> u32 {
+        let file = |ProjectFile { path, data, .. }: &ProjectFile| {
+            let path = path.strip_prefix(&self.directory).unwrap_or(path);
+            crc32fast::hash(format!("{path}\0{data}").as_bytes())
+        };
+        self.files.iter().map(file).fold(0, u32::wrapping_add)
     }
 }

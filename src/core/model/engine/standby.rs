@@ -90,6 +90,8 @@ engine! {
             /// The group's volumes and bind sources to leave out, and those to copy in any case.
             exclude: Vec<String>,
             include: Vec<String>,
+            /// Data on the same node whose groups the standby copies too. Needs feature level 12.
+            with: Vec<String>,
         }
     }
 
@@ -143,6 +145,32 @@ impl Standby {
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
         self.data.iter().any(|it| crate::model::local_data::contains(it, name))
+    }
+}
+
+impl StandbySettings {
+    /// These settings, with those of `old` in place of the absent ones. A delay of 0 ends failovers.
+    #[must_use]
+    pub fn or(&self, old: &Self) -> Self {
+        Self {
+            interval: self.interval.or(old.interval),
+            failover_after: self.failover_after.or(old.failover_after).filter(|it| *it > 0),
+            max_age: self.max_age.or(old.max_age),
+            max_pause: self.max_pause.or(old.max_pause),
+            history_bytes: self.history_bytes.or(old.history_bytes),
+        }
+    }
+}
+
+impl From<Settings> for StandbySettings {
+    fn from(settings: Settings) -> Self {
+        Self {
+            interval: Some(settings.interval.as_nanos()),
+            failover_after: settings.failover_after.map(Span::as_nanos),
+            max_age: settings.max_age.map(Span::as_nanos),
+            max_pause: Some(settings.max_pause.as_nanos()),
+            history_bytes: Some(settings.history_bytes),
+        }
     }
 }
 

@@ -3,10 +3,14 @@
 use super::standby::Standby;
 use super::state::CopyNodeState;
 use super::{Labels, engine};
+use crate::base::collections::BTreeMap;
 use crate::model::volume_move::Phase;
 
 /// The response header with the estimated size of a volume's archive.
 pub const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
+
+/// The same for each archive of the response, separated by commas. Releases up to 0.8.0 lack it.
+pub const EXPORT_SIZES_HEADER: &str = "X-Skep-Archive-Sizes";
 
 /// Maximum payload of a frame in an export, a multiple of tar's block size. The CLI refuses more.
 pub const EXPORT_FRAME_BYTES_MAX: u32 = 64 << 10;
@@ -89,9 +93,15 @@ engine! {
             version: Option<DataVersion>,
             /// The bytes that the node can spare for standby copies. Sent for `size=true`.
             standby_space: u64,
+            /// The file system that has the data, or would get it. Sent for `size=true`.
+            free_space: Option<FreeSpace>,
             /// All volumes and bind sources of which the node has a detached standby copy.
             detached: Vec<String>,
         }
+    }
+
+    FreeSpace {
+        always { device: u64, bytes: u64 }
     }
 
     /// Identifies the content of a small file or directory. A node sends it for `version=true`.
@@ -103,6 +113,10 @@ engine! {
             modified: u64,
             /// The same for the change time, which a file gets also when it is renamed.
             changed: u64,
+        }
+        omit {
+            /// The regular files of a directory, by relative path.
+            files: BTreeMap<String, DataVersion>,
         }
     }
 
@@ -178,5 +192,20 @@ impl ClusterVolume {
     pub fn node_label(&self) -> String {
         let suffix = if self.node_state == CopyNodeState::Removed { " (removed)" } else { "" };
         format!("{}{suffix}", self.node_name)
+    }
+}
+
+impl DataVersion {
+    /// The part of another `copy` that differs, and was modified after the last change here: a file's
+    /// relative path, or an empty string for the whole. File times are coarse, so this version wins a tie.
+    #[must_use]
+    pub fn newer_part_of<'a>(&self, copy: &'a Self) -> Option<&'a str> {
+        let is_newer =
+            |own: &Self, other: &Self| own.digest != other.digest && other.modified > own.changed;
+        let file = copy
+            .files
+            .iter()
+            .find(|(path, it)| self.files.get(*path).is_some_and(|own| is_newer(own, it)));
+        file.map(|it| it.0.as_str()).or_else(|| is_newer(self, copy).then_some(""))
     }
 }

@@ -1,10 +1,10 @@
-//! A temporary copy of a volume at one instant, so that an export pauses its writers only briefly.
+//! A temporary copy of some volumes at one instant, so that an export pauses their writers only briefly.
 
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{DATA_DIR, remove_tree};
+use super::remove_tree;
 use crate::host::images::Limits;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::IoContext;
@@ -20,22 +20,24 @@ const PAUSE_MAX: Duration = Duration::from_secs(20);
 pub(crate) struct Snapshot(PathBuf);
 
 impl Runtime {
-    pub(crate) fn snapshot(&self, name: &str) -> Result<Snapshot, PassError> {
-        let (content, root) = (self.volumes.open_content(name)?, &self.volumes.root);
-        let tree =
-            Tree::default().with(name, content.path.canonicalize().context("open", &content.path)?);
-        let (disk, usage) =
-            (File::open(root).context("open", root)?, Usage::measure(&content.directory)?);
+    pub(crate) fn snapshot(&self, names: &[String]) -> Result<Snapshot, PassError> {
+        let (snapshot, root) = (Snapshot(self.volumes.trash_path()), &self.volumes.root);
+        let (mut tree, mut copy, mut bytes) = (Tree::default(), Tree::default(), 0_u64);
+        for name in names {
+            let content = self.volumes.open_content(name)?;
+            tree = tree.with(name, content.path.canonicalize().context("open", &content.path)?);
+            copy = copy.with(name, snapshot.0.join(Tree::key(name)));
+            bytes = bytes.saturating_add(Usage::measure(&content.directory)?.disk_bytes);
+        }
+        let disk = File::open(root).context("open", root)?;
         // The services need room for their own writes meanwhile.
-        let reserve = Limits::default().disk_reserve_bytes + usage.disk_bytes / 4;
-        let space = Space::check(&disk, None, usage.disk_bytes, reserve).ok();
+        let reserve = Limits::default().disk_reserve_bytes + bytes / 4;
+        let space = Space::check(&disk, None, bytes, reserve).ok();
         let space =
             space.ok_or_else(|| PassError::Failed("the data root lacks the space".to_owned()))?;
         tree.check_suitable()?;
-        let snapshot = Snapshot(self.volumes.trash_path());
         create_dir(&snapshot.0, 0o700)?;
-        let copy = Tree::default().with(name, snapshot.0.join(DATA_DIR));
-        let while_paused = &|work: &mut dyn FnMut()| self.while_paused(&[name.to_owned()], work);
+        let while_paused = &|work: &mut dyn FnMut()| self.while_paused(names, work);
         let source = Source { tree: &tree, while_paused, pause_max: PAUSE_MAX, spool_dir: root };
         source.run(&mut Index::new()?, &mut Applier::new(&copy, space))?;
         links::join(&copy)?;
@@ -44,8 +46,8 @@ impl Runtime {
 }
 
 impl Snapshot {
-    pub(crate) fn open(&self) -> std::io::Result<File> {
-        File::open(self.0.join(DATA_DIR))
+    pub(crate) fn open(&self, name: &str) -> std::io::Result<File> {
+        File::open(self.0.join(Tree::key(name)))
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) use self::wear::Wear;
 use super::PassError;
 use crate::base::time::Span;
 use crate::model::lease::format_span;
-use crate::model::standby::{PAUSE_SECS_MAX, Summary};
+use crate::model::standby::{DEFAULT_PAUSE_MAX, PAUSE_SECS_MAX, SHORT_PAUSE, Summary};
 
 /// The most passes before the writers are paused.
 const PASSES_MAX: usize = 8;
@@ -107,6 +107,7 @@ impl Source<'_> {
         let start = Instant::now();
         let (mut sent_before, mut estimate_before) = (u64::MAX, Duration::MAX);
         let limit = if self.pause_max.is_zero() { Duration::MAX } else { self.pause_max };
+        let goal = if limit == DEFAULT_PAUSE_MAX.as_std() { SHORT_PAUSE.as_std() } else { limit };
         index.hints.begin_round();
         let mut summary = Summary {
             source_clock: stamp::now().saturating_sub(index.write_time),
@@ -115,7 +116,7 @@ impl Source<'_> {
         for number in 1..=PASSES_MAX {
             summary.captured_after = elapsed(start);
             let mode =
-                if number > 1 && estimate_before > limit / 2 { Mode::Trial } else { Mode::Plain };
+                if number > 1 && estimate_before > goal / 2 { Mode::Trial } else { Mode::Plain };
             let pass = scan(self.tree, index, sink, mode)?;
             pass.add_to(&mut summary);
             // No file has changed between the previous pass and the start of this one.
@@ -126,12 +127,12 @@ impl Source<'_> {
             let is_quick = (elapsed(start).0 - summary.captured_after.0) < index.write_time / 2;
             let is_small = pass.has_new_content && is_quick && pass.sent_bytes < SMALL_PASS_BYTES;
             let estimate = pass.pause_estimate;
-            if estimate <= limit / 2 && (is_small || pass.sent_bytes >= sent_before / 2) {
+            if estimate <= goal / 2 && (is_small || pass.sent_bytes >= sent_before / 2) {
                 break;
             }
             let is_steady = estimate > estimate_before / 4 * 3;
             if number == PASSES_MAX
-                || (is_steady && (estimate > SLOW_PASS || (limit / 2..limit).contains(&estimate)))
+                || (is_steady && (estimate > SLOW_PASS || (goal / 2..limit).contains(&estimate)))
             {
                 self.check_estimate(&pass, limit, index)?;
                 break;

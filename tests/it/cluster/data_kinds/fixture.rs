@@ -21,6 +21,8 @@ pub(super) struct Site {
     pub(super) cluster: Cluster,
     /// The node on which commands run.
     pub(super) manager: usize,
+    /// The folder below `~` in which they run.
+    pub(super) folder: &'static str,
     home: String,
 }
 
@@ -38,7 +40,7 @@ impl Site {
             fs::create_dir_all(disk.join("app")).unwrap();
             let script = format!(
                 "#!/bin/sh\nexec unshare --mount --uts sh -ec 'echo pi{} >/proc/sys/kernel/hostname; \
-                 mount --bind {} {home}; cd {home}/app; exec \"$0\" \"$@\"' {} \"$@\"\n",
+                 mount --bind {} {home}; cd {home}/${{FOLDER:-app}}; exec \"$0\" \"$@\"' {} \"$@\"\n",
                 n + 1,
                 disk.display(),
                 quoted_skep()
@@ -51,8 +53,12 @@ impl Site {
             node.start_daemon();
         }
         let roles = vec!["worker"; nodes.len() - 1];
-        let site =
-            Self { cluster: Cluster::from_nodes(nodes).into_swarm(&roles), manager: PI1, home };
+        let site = Self {
+            cluster: Cluster::from_nodes(nodes).into_swarm(&roles),
+            manager: PI1,
+            folder: "app",
+            home,
+        };
         site.load_images();
         site
     }
@@ -111,7 +117,28 @@ impl Site {
         let (node, script) = (self.node(), format!("exec \"$0\" {}", self.expand(line)));
         let mut command = node.command("timeout");
         command.args(["120", "sh", "-c", &script]).arg(&node.program).stdin(node.input(b"y\n"));
-        CommandOutput::from_output(command.output().unwrap())
+        CommandOutput::from_output(command.env("FOLDER", self.folder).output().unwrap())
+    }
+
+    /// Runs each command of a message that starts with `verb`, and those after it.
+    #[track_caller]
+    pub(super) fn follow(&self, message: &str, verb: &str) {
+        let commands = message.split("'skep ").skip(1).filter_map(|it| it.split('\'').next());
+        let commands = Vec::from_iter(commands.skip_while(|it| !it.starts_with(verb)));
+        assert!(!commands.is_empty(), "no 'skep {verb}' in: {message}");
+        commands.into_iter().for_each(|it| _ = self.run(it));
+    }
+
+    /// The rows of `check --cluster` about projects and standbys that fail the strict check.
+    pub(super) fn problems(&self) -> String {
+        let report = self.try_run("check --cluster --format json").out;
+        let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+        let rows = report["Checks"].as_array().unwrap().iter();
+        let rows = rows.filter(|it| {
+            it["Problem"] == true
+                && ["projects", "standbys"].iter().any(|name| it["Check"] == *name)
+        });
+        Vec::from_iter(rows.map(|it| it["Detail"].as_str().unwrap())).join("\n")
     }
 
     #[track_caller]

@@ -6,7 +6,10 @@
 mod fixture;
 mod placement;
 mod planned;
+mod project_backup;
+mod project_commands;
 mod project_files;
+mod project_folder;
 mod removal;
 mod rows;
 mod standby_contents;

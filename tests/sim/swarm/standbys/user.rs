@@ -70,7 +70,13 @@ impl World {
     fn change_delay(&mut self, record: Standby) -> Command {
         let settings = Settings { failover_after: self.random_failover_delay(), ..record.settings };
         let (name, node) = (record.name, Some(record.node));
-        Command::Standby(StandbyCommand::Add { name, node, settings, excluded: None })
+        Command::Standby(StandbyCommand::Add {
+            name,
+            node,
+            settings,
+            excluded: None,
+            wanted: Vec::new(),
+        })
     }
 
     /// Most delays are short enough for a failover. The others give leases that outlast an outage.
@@ -124,7 +130,13 @@ impl World {
         };
         let name = self.pick(GROUPS[group])?.to_owned();
         let node = self.pick(&nodes).filter(|_| !self.rng.one_in(4));
-        Some(Command::Standby(StandbyCommand::Add { name, node, settings, excluded: None }))
+        Some(Command::Standby(StandbyCommand::Add {
+            name,
+            node,
+            settings,
+            excluded: None,
+            wanted: Vec::new(),
+        }))
     }
 
     /// The node whose copy the user chooses for a lost volume. Each promotion leaves one behind.

@@ -4,13 +4,11 @@ use std::io::{BufRead as _, BufReader};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{SigSet, Signal};
-
 use super::change::Change;
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose::Update;
-use crate::cli::attach::signals::{INTERRUPTED, on_interrupt};
+use crate::cli::attach::signals::{INTERRUPTED, ignore_hangup, on_interrupt};
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, Destination};
@@ -20,7 +18,7 @@ use crate::cli::deploy::options::Goal;
 use crate::cli::deploy::spec::image_of;
 use crate::cli::deploy::wait::progress::Progress;
 use crate::cli::deploy::wait::snapshot::{Snapshot, is_periodic};
-use crate::cli::error::{CliError, error_line, ignore_output_errors, plain, report};
+use crate::cli::error::{CliError, error_line, plain, report};
 use crate::cli::images::{NODE_TIMEOUT_SECS, inspect};
 use crate::cli::output::log_stream::copy_frames;
 use crate::cli::tasks::{self, ObservedTask, describe};
@@ -55,8 +53,7 @@ static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 /// hangup does not end it.
 #[expect(clippy::exit, reason = "the main thread may be waiting for a rollback")]
 pub(super) fn handle_signals() -> Result<(), CliError> {
-    ignore_output_errors();
-    SigSet::from(Signal::SIGHUP).thread_block().map_err(|error| CliError::Input(error.into()))?;
+    ignore_hangup()?;
     on_interrupt(Box::new(|_, _| {
         if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
             std::process::exit(INTERRUPTED.into());

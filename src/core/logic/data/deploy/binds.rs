@@ -97,8 +97,11 @@ impl Planner<'_> {
                 plan.claims.extend(new.map(|_| request(path, service.new.name(), node)));
             }
             let away = node.filter(|node| *node != self.local && service.is_relative(path));
+            let is_initial = away.is_some() && self.is_initial(found);
+            away.filter(|_| !self.has_content(path, self.local))
+                .inspect(|it| self.report_away(found, *it));
             let away = away.filter(|_| self.has_content(path, self.local));
-            if away.is_some_and(|node| self.needs_copy(found, node)) && is_written {
+            if (is_initial || away.is_some_and(|node| self.needs_copy(found, node))) && is_written {
                 plan.copies.push(request(path, service.new.name(), node));
                 continue;
             }

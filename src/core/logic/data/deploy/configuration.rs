@@ -1,15 +1,17 @@
 //! Keeps the configuration of a service current while it runs away from its project folder.
 //!
 //! A relative bind to which no service writes data is configuration. The project folder has its
-//! original, and the deploy copies a newer version to the service's node.
+//! original, and the deploy copies a newer version to the service's node. Other binds are copied
+//! only once, for a service that cannot run beside the folder.
 
 use super::Planner;
 use super::find::Found;
 use super::service::Planned;
 use crate::base::id::NodeId;
 use crate::logic::data::writes_data_to;
-use crate::model::local_data::overlaps;
+use crate::model::local_data::{contains, overlaps};
 use crate::model::task::{Task, TaskState};
+use crate::model::volume::argument;
 use crate::model::volume_copy::BIND_LEVEL;
 
 impl Planner<'_> {
@@ -29,8 +31,33 @@ impl Planner<'_> {
             })
     }
 
-    /// Whether a new bind is configuration that the deploy can copy to any node.
-    pub(super) fn can_deliver(&self, Found { service, name, is_in_use, .. }: &Found<'_>) -> bool {
+    /// Whether a bind has never been used, and only this node has it, which its service excludes.
+    pub(super) fn is_initial(&self, Found { service, name, is_in_use, .. }: &Found<'_>) -> bool {
+        let exists = |node: &NodeId| self.status(name, *node).is_none_or(|it| it.exists);
+        let mut users =
+            self.services.iter().filter(|it| it.binds.iter().any(|bind| overlaps(bind, name)));
+        !is_in_use
+            && service.is_relative(name)
+            && !service.kind().is_standalone()
+            && !users.any(|it| it.admits(self.local))
+            && self
+                .catalog
+                .records("/")
+                .iter()
+                .all(|(other, it)| !contains(name, other) || it.claims.is_empty())
+            && self.catalog.has_level(BIND_LEVEL, &service.eligible)
+            && self.status(name, self.local).is_some_and(|it| it.exists)
+            && !service.eligible.iter().any(exists)
+    }
+
+    /// Whether the deploy can copy a new bind to any node: it is initial, or configuration.
+    pub(super) fn can_deliver(
+        &self,
+        found @ Found { service, name, is_in_use, .. }: &Found<'_>,
+    ) -> bool {
+        if self.is_initial(found) {
+            return true;
+        }
         let has_version =
             || (self.inspect)(name, true).get(&self.local).is_some_and(|it| it.version.is_some());
         !is_in_use
@@ -45,12 +72,13 @@ impl Planner<'_> {
     /// Compares the project's files with those on the service's node, and warns if edits have no effect.
     pub(super) fn needs_copy(
         &self,
-        Found { service, name: path, .. }: &Found<'_>,
+        found @ Found { service, name: path, .. }: &Found<'_>,
         node: NodeId,
     ) -> bool {
         let (statuses, host) = ((self.inspect)(path, true), self.catalog.node_name(node));
         let [here, there] = [self.local, node].map(|id| statuses.get(&id)?.version.as_ref());
         let is_empty = statuses.get(&node).is_some_and(|it| !it.has_content);
+        let touch;
         let (cause, remedy) = match (here, there) {
             (Some(here), Some(there)) if here.digest == there.digest => {
                 // `compose run`, or a deploy of another service, has copied it without a restart.
@@ -65,10 +93,10 @@ impl Planner<'_> {
                             && is_older(it)
                     });
             }
-            _ if !self.is_configuration(path) => (
-                "services can write to it",
-                "make all its mounts read-only if it is configuration, or else use the files there",
-            ),
+            _ if !self.is_configuration(path) => {
+                self.report_unused(found, node, here);
+                return false;
+            }
             _ if !statuses.contains_key(&node) => {
                 ("that node does not respond", "deploy again later")
             }
@@ -76,12 +104,14 @@ impl Planner<'_> {
                 ("the cluster is not upgraded", "edit it there")
             }
             (Some(_), _) if is_empty => return true,
-            // File times are coarse. In a tie, the original wins.
-            (Some(here), Some(there)) if here.changed >= there.modified => return true,
-            (Some(_), Some(_)) => (
-                "that copy was changed later",
-                "to replace it, 'touch' the path here and deploy again",
-            ),
+            (Some(here), Some(there)) => {
+                let Some(part) = here.newer_part_of(there) else { return true };
+                let newer = argument(format!("{path}/{part}").trim_end_matches('/'));
+                touch = format!(
+                    "copy {newer} from there, or to replace it, 'touch' it here and deploy again"
+                );
+                ("that copy was changed later", touch.as_str())
+            }
             _ => ("it is too large to copy in a deploy", "edit it there"),
         };
         service.warn(&format!(

@@ -5,13 +5,14 @@
 //!
 //! [`service`] reads the mounts, and [`find`] locates each volume and bind. [`place`] and
 //! [`new_groups`] choose each group's node, and [`binds`] and [`configuration`] bring the binds there.
-//! [`changes`], [`writers`] and [`mounts`] check the result. [`pins`] stands in for claims until the
+//! [`folder`], [`changes`], [`writers`] and [`mounts`] check the result. [`pins`] stands in for claims until the
 //! cluster supports them.
 
 mod binds;
 mod changes;
 mod configuration;
 mod find;
+mod folder;
 mod mounts;
 mod new_groups;
 mod pins;
@@ -93,6 +94,7 @@ impl<'a> Planner<'a> {
             self.report_placement(&placement);
         }
         for service in self.services.iter().filter(|it| !it.kind().is_one_off()) {
+            self.check_renamed_folder(service);
             self.check_changes(service);
             self.check_mounts(service);
             self.check_writers(service);

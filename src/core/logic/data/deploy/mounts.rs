@@ -66,7 +66,12 @@ impl Planner<'_> {
     fn check_bind(&self, service: &Planned<'_>, source: &Source<'_>) {
         let Source { name: path, mount, .. } = source;
         let is_new = service.old.iter().all(|old| !old.mounts(path));
-        if is_new && mount.create_source && is_file_name(path) && self.starts_empty(service, source)
+        let is_delivered = || service.is_relative(path) && self.has_content(path, self.local);
+        if is_new
+            && mount.create_source
+            && is_file_name(path)
+            && self.starts_empty(service, source)
+            && !is_delivered()
         {
             service.warn(&format!(
                 "{path} does not exist and will be created as a directory: if it is a file, create it first"

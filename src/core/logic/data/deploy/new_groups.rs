@@ -2,7 +2,8 @@
 //!
 //! A directory that the user has prepared decides first. A group with a relative bind goes to the
 //! deploying node. Under `compose up`, so does a new one that refers to its host in any way, and the
-//! groups with new volumes join the rest of their project.
+//! groups with new volumes join the rest of their project. Its new single replicas without data follow
+//! last, if they fit.
 
 use std::cmp::Reverse;
 
@@ -11,6 +12,8 @@ use super::find::Found;
 use super::place::Placement;
 use super::service::Planned;
 use crate::base::id::NodeId;
+use crate::model::kind::ServiceKind;
+use crate::model::project_record::LEVEL as PROJECT_LEVEL;
 use crate::model::service::HOST_GATEWAY;
 use crate::model::volume::is_bind;
 use crate::model::volume_copy::BIND_LEVEL;
@@ -37,6 +40,13 @@ impl Placement<'_> {
                 && (has_bind || (is_new && self.members.iter().any(refers))))
     }
 
+    fn may_follow(&self) -> bool {
+        let is_new = |it: &&Planned<'_>| {
+            it.old.is_none() && it.new.is_single() && it.kind() == ServiceKind::Compose
+        };
+        self.is_open() && self.found.is_empty() && self.members.iter().all(is_new)
+    }
+
     fn has_new_volumes(&self) -> bool {
         let is_new = |data: &Found<'_>| data.service.old.iter().all(|old| !old.mounts(&data.name));
         self.members[0].kind().is_compose()
@@ -53,17 +63,28 @@ impl Planner<'_> {
             let node = self.choose_node(&all[at], all);
             (all[at].nodes, all[at].is_chosen) = (Vec::from_iter(node), node.is_some());
         }
+        let count = |node| all.iter().filter(|it| it.nodes == [node]).count();
+        let home = self.nodes().filter(|it| count(*it) > 0).min_by_key(|it| Reverse(count(*it)));
+        let has_choice = self.nodes().count() > 1 && self.catalog.has_level(PROJECT_LEVEL, &[]);
+        let Some(home) = home.filter(|_| has_choice) else { return };
+        for at in 0..all.len() {
+            if all[at].may_follow() && self.fits(&all[at], home, all) {
+                (all[at].nodes, all[at].is_chosen, all[at].follows) = (vec![home], true, true);
+            }
+        }
+    }
+
+    fn fits(&self, group: &Placement<'_>, node: NodeId, all: &[Placement<'_>]) -> bool {
+        let beside = all.iter().filter(|other| other.nodes == [node]);
+        let beside =
+            beside.filter(|other| self.check_node(node, &mut [*other].into_iter()).is_ok());
+        self.catalog.accepts_tasks(node)
+            && self.check_node(node, &mut beside.chain([group])).is_ok()
     }
 
     /// The node for a group without data, unless the scheduler is free to choose.
     fn choose_node(&self, placement: &Placement<'_>, all: &[Placement<'_>]) -> Option<NodeId> {
-        let fits = |group: &Placement<'_>, node: NodeId| {
-            let beside = all.iter().filter(|other| other.nodes == [node]);
-            let beside =
-                beside.filter(|other| self.check_node(node, &mut [*other].into_iter()).is_ok());
-            self.catalog.accepts_tasks(node)
-                && self.check_node(node, &mut beside.chain([group])).is_ok()
-        };
+        let fits = |group: &Placement<'_>, node| self.fits(group, node, all);
         let count_prepared = |node: NodeId| {
             let paths = placement
                 .found

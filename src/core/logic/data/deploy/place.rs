@@ -8,7 +8,7 @@ use crate::base::escape;
 use crate::base::id::NodeId;
 use crate::logic::data::Group;
 use crate::logic::data::locate::{followed_claim, own_claim};
-use crate::model::local_data::{DataLabels, LABEL_PREFERRED_NODE};
+use crate::model::local_data::{DataLabels, LABEL_MOVES, LABEL_PREFERRED_NODE};
 use crate::model::name::Name;
 use crate::model::task::Task;
 use crate::model::volume::{argument, describe, is_bind};
@@ -22,6 +22,8 @@ pub(super) struct Placement<'a> {
     pub nodes: Vec<NodeId>,
     /// The plan has chosen the node, because no data decides.
     pub is_chosen: bool,
+    /// It has chosen that node only to keep the project together.
+    pub follows: bool,
 }
 
 impl Placement<'_> {
@@ -104,6 +106,7 @@ impl Planner<'_> {
             found: found.collect(),
             nodes: Vec::new(),
             is_chosen: false,
+            follows: false,
         };
         let mut located = Vec::from_iter(&placement.found);
         located.retain(|it| !it.nodes.is_empty() && !self.can_deliver(it));
@@ -273,13 +276,17 @@ impl Planner<'_> {
             nodes.first().filter(|_| placement.is_chosen && catalog.has_level(BIND_LEVEL, &[]));
         for service in &placement.members {
             let mut result = service.result.borrow_mut();
-            let old =
-                service.old.as_ref().and_then(|it| it.spec().labels.get(LABEL_PREFERRED_NODE));
-            let preferred = chosen.map(NodeId::to_string).or_else(|| old.cloned());
-            result.labels.extend(preferred.map(|node| (LABEL_PREFERRED_NODE.to_owned(), node)));
+            for (key, new) in [
+                (LABEL_PREFERRED_NODE, chosen.map(NodeId::to_string)),
+                (LABEL_MOVES, placement.follows.then(|| "0".to_owned())),
+            ] {
+                let old = || service.old.as_ref()?.spec().labels.get(key).cloned();
+                result.labels.extend(new.or_else(old).map(|it| (key.to_owned(), it)));
+            }
             result.pin = pin.map(|node| node.to_string()).unwrap_or_default();
             result.allowed_nodes = self.nodes().filter(allowed).map(|it| it.to_string()).collect();
-            result.note = self.note(service, &nodes).unwrap_or_default();
+            result.note =
+                self.note(service, &nodes).filter(|_| !placement.follows).unwrap_or_default();
         }
     }
 

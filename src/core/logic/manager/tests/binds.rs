@@ -110,7 +110,8 @@ fn a_standby_follows_the_mounts_and_needs_a_node_that_can_run_them() {
 fn an_excluded_path_is_created_after_a_promotion_and_its_original_stays() {
     let mut swarm = Swarm::with_stamped_bind("/srv");
     let (name, node, excluded) = ("data".into(), Some(NodeId::new(2)), Some(vec!["/srv".into()]));
-    let add = StandbyCommand::Add { name, node, settings: <_>::default(), excluded };
+    let add =
+        StandbyCommand::Add { name, node, settings: <_>::default(), excluded, wanted: Vec::new() };
     swarm.execute(Command::Standby(add)).unwrap();
     assert_eq!(swarm.standby().copied.data, ["data"]);
     swarm.set_freshness(Freshness::Current);

@@ -11,7 +11,7 @@ use crate::logic::volume_moves::io::Failure;
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::Mode;
 use crate::model::standby::{
-    Copied, Freshness, Goal, LEVEL, NodeAction, Phase, Settings, Standby, StandbyCommand,
+    Copied, Freshness, Goal, LEVEL, NodeAction, Phase, Settings, Standby, StandbyCommand, Summary,
 };
 use crate::model::task::TaskState;
 use crate::model::volume::ClaimCommand;
@@ -41,7 +41,13 @@ impl Swarm {
     ) -> Result<(), String> {
         let (name, node) = (name.to_owned(), Some(NodeId::new(node)));
         let settings = Settings { failover_after, ..Settings::default() };
-        self.execute(Command::Standby(StandbyCommand::Add { name, node, settings, excluded: None }))
+        self.execute(Command::Standby(StandbyCommand::Add {
+            name,
+            node,
+            settings,
+            excluded: None,
+            wanted: Vec::new(),
+        }))
     }
 
     pub(super) fn set_freshness(&mut self, freshness: Freshness) {
@@ -69,6 +75,16 @@ impl Swarm {
         seconds: u64,
         refused: Option<&Action>,
     ) {
+        self.coordinate_with(coordinator, seconds, refused, Summary::default());
+    }
+
+    fn coordinate_with(
+        &mut self,
+        coordinator: &mut Coordinator,
+        seconds: u64,
+        refused: Option<&Action>,
+        summary: Summary,
+    ) {
         for _ in 0..seconds {
             let mut inputs = vec![Input::Tick];
             while let Some(input) = inputs.pop() {
@@ -87,7 +103,7 @@ impl Swarm {
                             "refused".to_owned(),
                         )),
                     },
-                    Output::Start(it) => Input::Finished { id: it.id, result: Ok(<_>::default()) },
+                    Output::Start(it) => Input::Finished { id: it.id, result: Ok(summary) },
                     Output::Cancel(_) => unreachable!("every operation ends at once"),
                 }));
             }
@@ -304,4 +320,38 @@ fn a_promotion_aborts_if_data_joins_the_group_while_its_tasks_stop() {
         swarm.standby()
     );
     swarm.assert_runs_on(&["app", "db", "other"], "pi1");
+}
+
+#[test]
+fn long_pauses_take_a_hundredth_of_the_time_and_leave_the_copy_current() {
+    // The limit, the pause of each round in milliseconds, and the rounds in half an hour.
+    for (max_pause, pause, expected) in [(None, 200, 30), (None, 4_000, 5), (Some(10), 4_000, 30)] {
+        let (mut swarm, mut coordinator) = (Swarm::with_standby(None), Coordinator::default());
+        let default = Settings::default();
+        let settings =
+            Settings { max_pause: max_pause.map_or(default.max_pause, Span::from_secs), ..default };
+        let (name, wanted) = ("data".to_owned(), Vec::new());
+        swarm
+            .execute(Command::Standby(StandbyCommand::Add {
+                name,
+                node: None,
+                settings,
+                excluded: None,
+                wanted,
+            }))
+            .unwrap();
+        let summary = Summary { pause: Span::from_millis(pause), ..Summary::default() };
+        for _ in 0..180 {
+            swarm.coordinate_with(&mut coordinator, 10, None, summary);
+            assert_eq!(swarm.standby().copied.freshness, Freshness::Current);
+        }
+        assert_eq!(
+            coordinator.status(swarm.0.wall().mono)[0].rounds,
+            expected,
+            "{max_pause:?}, {pause}"
+        );
+    }
+    let frequent = Settings { interval: Span::from_secs(1), ..Settings::default() };
+    let spacing = [200, 300, 2_000].map(|pause| frequent.spacing(Span::from_millis(pause)));
+    assert_eq!(spacing, [1_000, 1_200, 8_000].map(Span::from_millis));
 }

@@ -542,6 +542,7 @@ fn standby_record(phase: standby::Phase) -> Standby {
     };
     let (name, node, error) = ("data".to_owned(), NodeId::new(3), "reason".to_owned());
     Standby {
+        wanted: Vec::new(),
         id: 300,
         step: 301,
         name,
@@ -561,8 +562,10 @@ fn standby_commands() -> Vec<StandbyCommand> {
     use StandbyCommand::{Abort, Add, Advance, Begin, Remove, Update};
     let Standby { id, step, name, node, settings, copied, error, .. } =
         standby_record(standby::Phase::Copying);
-    let mut commands =
-        vec![Add { name, node: Some(node), settings, excluded: None }, Remove { id }];
+    let mut commands = vec![
+        Add { name, node: Some(node), settings, excluded: None, wanted: Vec::new() },
+        Remove { id },
+    ];
     commands.extend(GOALS.map(|goal| Begin { id, goal }));
     commands.extend(
         FRESHNESS.map(|freshness| Update { step, copied: Copied { freshness, ..copied.clone() } }),
@@ -662,6 +665,7 @@ fn level_11_messages() {
     let Standby { name, settings, excluded, .. } = record;
     let excluded = Some(excluded);
     golden.add_command(Command::Standby(StandbyCommand::Add {
+        wanted: Vec::new(),
         name,
         node: None,
         settings,
@@ -716,6 +720,14 @@ fn level_12_messages() {
     let abort =
         |kind| Command::Standby(StandbyCommand::Abort { step: 301, error: "e".into(), kind });
     golden.add_command(abort(Cancelled));
+    let (name, wanted) = ("data".to_owned(), vec!["/shop/Caddyfile".to_owned()]);
+    let record = Standby { wanted: wanted.clone(), ..standby_record(standby::Phase::Copying) };
+    let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
+    golden
+        .add("standby.wanted", &record, encode, |it| Standby::decode(it).map_err(CodecError::Wire));
+    let add =
+        StandbyCommand::Add { name, node: None, settings: record.settings, excluded: None, wanted };
+    golden.add_command(Command::Standby(add));
     let mut task = sample::task();
     task.spec.container.options.console_size = Some([24, 80]);
     assert_eq!(task.required_level(), sample::task().required_level(), "older nodes can run it");

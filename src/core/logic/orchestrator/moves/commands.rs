@@ -3,7 +3,7 @@
 use super::plan;
 use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
-use crate::logic::data::Group;
+use crate::logic::data::{Catalog, Group};
 use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::standby;
 use crate::logic::orchestrator::transaction::Transaction;
@@ -60,7 +60,7 @@ fn start(
     from: Option<NodeId>,
     to: Option<NodeId>,
 ) -> Result<(), String> {
-    check_unlocked(tx, volume)?;
+    check_unlocked(&tx.data, volume)?;
     if tx.data.moves().iter().filter(|it| !it.phase.is_finished()).count() >= MOVES_MAX {
         return Err(format!("{MOVES_MAX} moves are in progress: wait for one to finish"));
     }
@@ -68,15 +68,9 @@ fn start(
     if to == Some(from) {
         return Err(format!("it is already on {}", tx.data.node_name(from)));
     }
-    plan::check_node(&tx.data, from)?;
     let data = &tx.data;
     let group = Group::on_node(data, &[volume.to_owned()], from).with_removed_services(data, from);
-    plan::check_source(data, &group, from)?;
-    group.names.iter().try_for_each(|name| standby::check_intact(data, name, from))?;
-    group.names.iter().try_for_each(|name| check_unlocked(tx, name))?;
-    group.check_updates(data)?;
-    let to = to.map_or_else(|| plan::choose_target(data, &group, from), Ok)?;
-    plan::check_target(data, &group, from, to)?;
+    let to = check_start(data, &group, from, to)?;
     let finished = tx.data.moves().iter().rev().filter(|it| it.phase.is_finished());
     let obsolete: Vec<u64> = finished.skip(HISTORY_MAX).map(|it| it.id).collect();
     obsolete.into_iter().for_each(|id| tx.set_move(id, None));
@@ -98,9 +92,24 @@ fn start(
     Ok(())
 }
 
-fn check_unlocked(tx: &Transaction<'_>, volume: &str) -> Result<(), String> {
-    tx.data
-        .move_of(volume)
+/// Checks that a group can move now, and returns its target.
+pub(crate) fn check_start(
+    data: &Catalog<'_>,
+    group: &Group<'_>,
+    from: NodeId,
+    to: Option<NodeId>,
+) -> Result<NodeId, String> {
+    plan::check_node(data, from)?;
+    plan::check_source(data, group, from)?;
+    group.names.iter().try_for_each(|name| standby::check_intact(data, name, from))?;
+    group.names.iter().try_for_each(|name| check_unlocked(data, name))?;
+    group.check_updates(data)?;
+    let to = to.map_or_else(|| plan::choose_target(data, group, from), Ok)?;
+    plan::check_target(data, group, from, to).map(|()| to)
+}
+
+fn check_unlocked(data: &Catalog<'_>, volume: &str) -> Result<(), String> {
+    data.move_of(volume)
         .map_or(Ok(()), |it| Err(format!("{}: see 'skep volume move --list'", it.describe(volume))))
 }
 

@@ -7,7 +7,7 @@ mod commands;
 mod plan;
 
 pub(super) use self::commands::abort_released;
-pub(crate) use self::commands::execute;
+pub(crate) use self::commands::{check_start, execute};
 use super::standby;
 use super::transaction::Transaction;
 use crate::base::time::Span;

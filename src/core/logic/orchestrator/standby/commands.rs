@@ -9,6 +9,7 @@ use crate::logic::standby::candidates;
 use crate::logic::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
 use crate::model::lease::Lease;
 use crate::model::node::NodeState;
+use crate::model::project_record::LEVEL as PROJECT_LEVEL;
 use crate::model::standby::{
     ERROR_KIND_LEVEL, FailureKind, Freshness, Goal, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
     STANDBYS_MAX, Settings, Standby, StandbyCommand,
@@ -32,8 +33,10 @@ pub(crate) fn execute(
     });
     let record = found.cloned().ok_or(CommandError::OutOfSequence);
     let result = match command {
-        Add { name, node, settings, excluded } => add(tx, &name, node, settings, excluded)
-            .map_err(|reason| format!("cannot add a standby for {}: {reason}", describe(&name))),
+        Add { name, node, settings, excluded, wanted } => {
+            add(tx, &name, node, settings, excluded, wanted)
+                .map_err(|reason| format!("cannot add a standby for {}: {reason}", describe(&name)))
+        }
         Remove { .. } => remove(tx, record?),
         Begin { goal, .. } => {
             begin(tx, Standby { promotion: PromotionKind::Plain, ..record? }, goal)
@@ -52,8 +55,12 @@ fn add(
     node: Option<NodeId>,
     settings: Settings,
     excluded: Option<Vec<String>>,
+    wanted: Vec<String>,
 ) -> Result<(), String> {
     settings.check()?;
+    if !wanted.is_empty() && !tx.data.has_level(PROJECT_LEVEL, &[]) {
+        return Err(format!("that needs feature level {PROJECT_LEVEL}: see 'skep help upgrading'"));
+    }
     let (lost, mut existing): (Vec<_>, Vec<_>) = tx
         .data
         .standbys()
@@ -74,12 +81,19 @@ fn add(
         for (record, excluded) in existing.iter_mut().zip(excluded.iter().cycle()) {
             record.excluded.clone_from(excluded);
         }
+        for record in existing.iter_mut().filter(|_| !wanted.is_empty()) {
+            record
+                .wanted
+                .retain(|it| !wanted.contains(it) && !tx.data.record(it).claims.is_empty());
+            record.wanted.extend_from_slice(&wanted);
+        }
         return change_settings(tx, existing, settings);
     }
     if tx.data.standbys().len() >= STANDBYS_MAX {
         return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one"));
     }
-    let record = candidates::find(&tx.data, name, node, &excluded.unwrap_or_default())?.remove(0);
+    let record =
+        candidates::find(&tx.data, name, node, &excluded.unwrap_or_default(), &wanted)?.remove(0);
     enter(tx, Standby { id: next_step(tx), settings, ..record }, Phase::Copying)
 }
 
@@ -260,7 +274,7 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
     let (from, to) = (record.copied.holder, record.node);
     shorten_expired_leases(tx, &record);
     let (step, host) = (next_step(tx), tx.data.node_name(to));
-    let mut excluded = Group::on_node(&tx.data, &record.copied.data, from).names;
+    let mut excluded = Group::on_node(&tx.data, &record.named_data(), from).names;
     excluded.retain(|name| record.excludes(name) && !record.covers(name));
     tx.data.switch(&record.copied.data, from, to, Some(step));
     excluded.iter().for_each(|name| tx.data.edit(name).transfer(from, to, &host));

@@ -76,6 +76,7 @@ impl Merge {
         });
         let earlier = named.next();
         (!is_known && !is_superseded && stored.len() < STANDBYS_MAX).then(|| Standby {
+            wanted: Vec::new(),
             id,
             step: id,
             name: copy.name.clone(),

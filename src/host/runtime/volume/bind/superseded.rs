@@ -12,7 +12,7 @@ use super::{local_inode, locate};
 use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::volume::{Tasks, Volumes};
 use crate::host::runtime::{data_status, fs_timeout};
-use crate::model::local_data::overlaps;
+use crate::model::local_data::contains;
 use crate::model::volume::argument;
 
 impl Volumes {
@@ -71,12 +71,17 @@ impl Volumes {
             ![it.ino(), local_inode(&it)].contains(&live_inode) && (it.is_dir() || it.len() > 0)
         });
         if is_outdated && found.has_content && !found.is_network {
-            let mut claims = self.current_claims().into_iter();
-            let live =
-                claims.find(|(other, it)| it.superseded_by.is_none() && overlaps(name, other));
+            let mut live = self.current_claims();
+            live.retain(|_, it| it.superseded_by.is_none());
+            // Only a tool that mounts the folders of projects stays behind with a parent directory.
+            let has_tool = live.keys().any(|other| contains(other, name));
+            let live = live.into_keys().find(|other| contains(name, other));
             let reason = (self.obstacle(&path)?.map(|it| it.to_string()))
-                .or(live.map(|(other, _)| format!("a service claims {other:?} on this node")))
-                .or(tasks.mounting(name)?.map(|task| format!("task {task} uses it")));
+                .or(live.map(|other| format!("a service claims {other:?} on this node")))
+                .or(tasks
+                    .mounting(name)?
+                    .filter(|_| !has_tool)
+                    .map(|task| format!("task {task} uses it")));
             return reason.map_or(Ok(Some(path)), |it| Err(RuntimeError::Volume(it)));
         }
         Ok(None)

@@ -186,6 +186,7 @@ impl World {
                     digest: (*it).into(),
                     modified: it.parse().unwrap(),
                     changed: it.parse().unwrap(),
+                    ..<_>::default()
                 });
                 let (has_content, is_network) =
                     (kind == "content" || version.is_some(), kind == "network");

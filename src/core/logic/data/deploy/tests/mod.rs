@@ -440,7 +440,7 @@ fn a_service_with_data_in_an_image_volume_does_not_become_a_job() {
 fn compose_starts_new_services_where_the_user_expects_them() {
     // The node that each service prefers. Only n3 has the device.
     for (file, facts, expected) in [
-        ("a /s, b host, c gateway, d /etc/localtime:ro, e", "", "here here here here -"),
+        ("a /s, b host, c gateway, d /etc/localtime:ro, e", "", "here here here here here"),
         ("a /s", "empty /s here, empty /s n2", "here"),
         ("a /s, b v", "empty /s n2", "n2 n2"),
         ("a ./x", "empty /p/x n2", "here"),
@@ -449,10 +449,15 @@ fn compose_starts_new_services_where_the_user_expects_them() {
         ("a v, b w only:n2", "", "n2 n2"),
         ("a v, b w, c host", "claim w n3 b", "n3 - here"),
         ("a v, b ./x stick", "", "n3 n3"),
-        ("a host only:n2, b host replicas:2, c /s shared", "", "n2 - -"),
+        ("a host only:n2, b host replicas:2, c /s shared", "", "n2 - n2"),
         ("a ./x", "drained here", "n2"),
         ("a host, b v", "runs n2 a host, runs n3 b v", "- -"),
         ("a host, b v", "level 10", "- -"),
+        // Single replicas without data follow, if they are new and fit.
+        ("a v, b, c replicas:2, d stick", "claim v n2 a", "- n2 - -"),
+        ("a, b", "", "- -"),
+        ("a v, b", "runs n2 a v, claim v n2 a, runs n3 b", "- -"),
+        ("a v, b", "claim v n2 a, level 11", "- -"),
     ] {
         let outcome = deploy(&format!("{} compose", file.replace(", ", " compose, ")), facts);
         let labels = outcome.plan.services.iter().map(|it| it.labels.get(LABEL_PREFERRED_NODE));
@@ -488,6 +493,25 @@ fn configuration_follows_a_service_that_runs_elsewhere() {
     let plan = deploy("a v ./new:/new:ro", facts).plan;
     assert_eq!([&plan.copies[0], &plan.claims[0]].map(|it| node_name(&it.node_id)), ["n2"; 2]);
     deploy("a v ./new:/new", facts).assert_message("E 'skep volume move v here'", facts);
+}
+
+#[test]
+fn files_in_the_folder_are_used_or_reported() {
+    let away = "runs n2 a ./x listed:/p/x compose, used /p/x n2 a, content /p/x n2";
+    for (file, facts, copies, message) in [
+        ("a ./x compose", &*format!("{away}, content /p/x here"), 0, "E 'skep compose move'"),
+        ("a ./x compose", away, 0, ""),
+        ("a ./x compose", "used /p/x n2 a, content /p/x n2", 0, "W keeps its data on n2"),
+        ("a ./x compose only:n2", "content /p/x here", 1, ""),
+        ("a ./x.ini:ro compose only:n2", "content /p/x.ini here", 1, ""),
+        ("a ./x compose only:n2", "content /p/x here, empty /p/x n2", 0, "W have no effect"),
+        ("a ./x compose only:n2", "used /p/x here a, content /p/x here", 0, "E 'skep volume move"),
+    ] {
+        let (outcome, case) = (deploy(file, facts), format!("{file} with {facts}"));
+        assert_eq!(outcome.plan.copies.len(), copies, "{case}");
+        let first = outcome.messages.into_iter().take(1).collect();
+        Outcome { messages: first, ..Outcome::default() }.assert_message(message, &case);
+    }
 }
 
 #[test]

@@ -230,8 +230,10 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
         let import = |target: &Node, text, mode| {
             source.put(file, text);
             let root = fs::File::open(source.disk("data")).unwrap();
-            let (mut backup, mut bytes) =
-                (crate::archive::Backup::new(root, entry.as_bytes()).unwrap(), Vec::new());
+            let (mut backup, mut bytes) = (
+                crate::archive::Backup::new(root, entry.as_bytes(), Vec::new()).unwrap(),
+                Vec::new(),
+            );
             std::io::copy(&mut backup, &mut bytes).unwrap();
             bytes.extend(backup.trailer());
             target

@@ -1,0 +1,123 @@
+//! Serves the project commands. `logic::project` decides.
+
+use super::deploy_plan::status;
+use super::project_record::edit;
+use super::{node, standby};
+use crate::api::convert;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::Reply;
+use crate::base::id::NodeId;
+use crate::daemon::engine::Engine;
+use crate::logic::data::Catalog;
+use crate::logic::manager::io::View;
+use crate::logic::project::Project;
+use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use crate::model::engine::project::ProjectChange;
+use crate::model::engine::project_backup::SavedService;
+use crate::model::engine::standby::StandbyRequest;
+use crate::model::engine::task::Placement;
+use crate::model::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
+use crate::model::project_record::{LABEL_RESTORED, RemovedService};
+use crate::model::update_labels::UpdateLabels;
+
+fn with_project<T>(
+    view: &View,
+    request: &ApiRequest<'_>,
+    query: impl FnOnce(&Project<'_>) -> T,
+) -> T {
+    let (name, listed) = (request.query.text("name"), Vec::from_iter(request.query.all("service")));
+    Catalog::with_view(view, |catalog| query(&Project::new(catalog, name, &listed)))
+}
+
+fn find_node(view: &View, name: &str) -> Result<Option<NodeId>, ApiError> {
+    (!name.is_empty()).then(|| node::lookup(view, name).map(|it| it.id)).transpose()
+}
+
+/// `GET /skep/project`.
+pub(super) fn state(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let view = node::view_after_reconnects(engine, !request.query.text("to").is_empty())?;
+    let to = find_node(&view, request.query.text("to"))?;
+    Ok(Reply::json(&with_project(&view, request, |it| it.state(view.node, to))))
+}
+
+/// `POST /skep/project`.
+pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let mut change: ProjectChange = request.json()?;
+    let (view, name) = (engine.view()?, request.query.text("name"));
+    if let Some(pending) = &mut change.pending_standbys {
+        pending.retain(|name| !view.standbys.iter().any(|it| it.covers(name)));
+    }
+    let restored = change.restored.iter().map(|it| restored_service(name, it));
+    let restored = restored.collect::<Result<Vec<_>, _>>()?;
+    edit(engine, name, &|record| {
+        let ProjectChange { home, forget_standby, pending_standbys, restoring, .. } =
+            change.clone();
+        record.home = home.unwrap_or_else(|| record.home.clone());
+        record.restoring = restoring.unwrap_or_else(|| record.restoring.clone());
+        record.pending_standbys =
+            pending_standbys.unwrap_or_else(|| record.pending_standbys.clone());
+        record.standby.take_if(|_| forget_standby);
+        for mut service in restored.iter().cloned() {
+            // A restore often follows a failed update, which must not run again.
+            let old = record.removed.iter().find(|it| it.name == service.name);
+            let old = old.map(|it| UpdateLabels::read(&it.labels)).unwrap_or_default();
+            UpdateLabels::edit(&mut service.labels, |it| {
+                (it.failed_image, it.failed_manifests) = (old.failed_image, old.failed_manifests);
+            });
+            record.add_removed(service);
+        }
+    })?;
+    Ok(Reply::empty(204))
+}
+
+fn restored_service(project: &str, saved: &SavedService) -> Result<RemovedService, ApiError> {
+    let SavedService { key, image, file_image, constraints, platforms } = saved.clone();
+    let labels = [
+        (LABEL_NAMESPACE, project),
+        (PROJECT, project),
+        (SERVICE, &key),
+        (ONE_OFF, "False"),
+        (LABEL_IMAGE, &file_image),
+        (LABEL_RESTORED, "true"),
+    ];
+    Ok(RemovedService {
+        name: format!("{project}_{key}"),
+        image,
+        placement: convert::service_spec::placement(Placement {
+            constraints,
+            platforms,
+            ..<_>::default()
+        })?,
+        labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        has_outside_data: false,
+    })
+}
+
+/// `POST /skep/project-standby?name=NAME`, with the flags of `compose standby add`. With `onlyGaps`, it
+/// gives the new data the standby that the project's record asks for.
+pub(super) fn add_standby(
+    engine: &dyn Engine,
+    request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let flags: StandbyRequest = request.json()?;
+    let (view, name) = (engine.view()?, request.query.text("name"));
+    let node = find_node(&view, &flags.node)?;
+    let measure =
+        |id, name: &str| smol::block_on(status(engine, &view, id, name, [true, false])).ok();
+    let (wish, requests) = with_project(&view, request, |project| {
+        let wish = project.wish(&flags, node, &measure)?;
+        let requests =
+            project.standby_requests(&wish, (!request.query.flag("onlyGaps")).then_some(&flags));
+        Ok((wish, requests))
+    })
+    .map_err(|reason: String| {
+        ApiError::new(409, format!("cannot add a standby for project {name}: {reason}"))
+    })?;
+    let mut results = Vec::from_iter(requests.iter().map(|it| standby::send_request(engine, it)));
+    // A request that has changed nothing leaves nothing for the cluster check to report.
+    if results.is_empty() || results.iter().any(Result::is_ok) {
+        results.push(edit(engine, name, &|record| record.standby = Some(wish.clone())));
+    }
+    results.into_iter().collect::<Result<(), _>>().map(|()| Reply::empty(204))
+}

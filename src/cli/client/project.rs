@@ -1,0 +1,56 @@
+//! Asks a manager about a Compose project, and changes its record.
+
+use super::data::feature_level;
+use super::{Client, encode};
+use crate::cli::error::{CliError, ignore_not_found, plain};
+use crate::model::engine::project::{ProjectChange, ProjectState};
+use crate::model::engine::standby::StandbyRequest;
+use crate::model::project_record::LEVEL;
+
+/// A project in requests to a manager.
+#[derive(Clone, Debug)]
+pub(crate) struct ProjectClient {
+    client: Client,
+    query: String,
+}
+
+impl ProjectClient {
+    /// `services` has the full names of the services of its file, if there is one.
+    pub(crate) fn new(client: &Client, name: &str, services: &[String]) -> Self {
+        let services = services.iter().map(|it| format!("&service={}", encode(it)));
+        Self {
+            client: client.clone(),
+            query: format!("name={}", encode(name)) + &String::from_iter(services),
+        }
+    }
+
+    /// Fails unless the cluster keeps the records of projects.
+    pub(crate) fn supported(self) -> Result<Self, CliError> {
+        if feature_level(&self.client)? < LEVEL {
+            return Err(plain(format!(
+                "this command needs feature level {LEVEL}: see 'skep help upgrading'"
+            )));
+        }
+        Ok(self)
+    }
+
+    /// A manager of an older release knows nothing.
+    pub(crate) fn state(&self) -> Result<ProjectState, CliError> {
+        self.state_for_move("")
+            .or_else(|it| if it.is_not_found() { Ok(<_>::default()) } else { Err(it) })
+    }
+
+    pub(crate) fn state_for_move(&self, to: &str) -> Result<ProjectState, CliError> {
+        self.client.get(&format!("/skep/project?{}&to={}", self.query, encode(to)))
+    }
+
+    pub(crate) fn change(&self, change: &ProjectChange) -> Result<(), CliError> {
+        ignore_not_found(self.client.post(&format!("/skep/project?{}", self.query), change))
+    }
+
+    /// Without flags, it gives the new data the standby that the project's record asks for.
+    pub(crate) fn add_standby(&self, flags: Option<&StandbyRequest>) -> Result<(), CliError> {
+        let path = format!("/skep/project-standby?{}&onlyGaps={}", self.query, flags.is_none());
+        self.client.post(&path, &flags.cloned().unwrap_or_default()).map(drop)
+    }
+}

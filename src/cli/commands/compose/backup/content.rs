@@ -1,0 +1,306 @@
+//! Decides what a backup contains, and estimates its size. Nothing is written.
+
+use std::path::{Path, PathBuf};
+
+use crate::archive::Backup;
+use crate::base::collections::BTreeMap;
+use crate::cli::args::compose_data::Backup as Args;
+use crate::cli::client::{Client, Payload, data, encode, nodes};
+use crate::cli::commands::compose::standby::resolve;
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth;
+use crate::cli::deploy::spec::{image_of, key_of};
+use crate::cli::error::{CliError, plain};
+use crate::cli::images::inspect;
+use crate::compose::project::Project;
+use crate::model::engine::image::ARCHIVE_SIZE_HEADER;
+use crate::model::engine::project::{LeftOut, ProjectFiles, ProjectGroup, ProjectState};
+use crate::model::engine::project_backup::SavedService;
+use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::volume::DataStatus;
+use crate::model::local_data::{LABEL_IMAGE, contains};
+use crate::model::standby::READ_ONLY_BYTES_MAX;
+use crate::model::volume::is_bind;
+
+/// Data of one node that is exported at one instant.
+pub(super) struct Export {
+    pub client: Client,
+    pub names: Vec<String>,
+    pub bytes: u64,
+    /// The name of the node to which it is tied, or an empty string.
+    pub node: String,
+}
+
+#[derive(Default)]
+pub(super) struct Content {
+    pub exports: Vec<Export>,
+    /// An export has the project's folder itself.
+    pub is_folder_data: bool,
+    /// What the archive of the folder leaves out.
+    pub skipped: Vec<PathBuf>,
+    /// Each image that no registry has, with a node that has it.
+    pub images: BTreeMap<String, Client>,
+    pub left_out: Vec<LeftOut>,
+    /// The binds whose originals are in the archive of the folder. `up` copies them to their nodes.
+    configuration: Vec<String>,
+    pub warnings: Vec<String>,
+    pub bytes: u64,
+}
+
+impl Content {
+    /// `target` is the folder of the backup.
+    pub(super) fn new(
+        args: &Args,
+        name: &str,
+        files: &ProjectFiles,
+        state: &ProjectState,
+        target: &Path,
+        ctx: &Context,
+    ) -> Result<Self, CliError> {
+        let folder = files.directory.as_str();
+        let [excluded, included] = [&args.exclude, &args.include]
+            .map(|all| Vec::from_iter(all.iter().map(|it| resolve(it, name, state))));
+        let data = Vec::from_iter(state.groups.iter().flat_map(|it| &it.data));
+        let is_plain = |path: &str| {
+            contains(folder, path)
+                && Path::new(path).symlink_metadata().is_ok()
+                && !data
+                    .iter()
+                    .any(|it| *it != folder && contains(it, path) && !contains(it, folder))
+        };
+        if let Some(other) =
+            excluded.iter().chain(&included).find(|it| !data.contains(it) && !is_plain(it))
+        {
+            return Err(plain(format!(
+                "{other:?} is neither a separate mount nor a file of the project's folder: name one of {data:?}"
+            )));
+        }
+        let mut content = Self { left_out: state.unclaimed.clone(), ..Self::default() };
+        content.left_out.retain(|it| !contains(folder, &it.name));
+        excluded.iter().for_each(|name| content.leave_out(name, "it is excluded"));
+        let own = ctx.client.brief_info()?.swarm.node_id;
+        for group in &state.groups {
+            content.add_configuration(group, folder, &ctx.client);
+            let names = content.add_group(group, folder, &included, &ctx.client)?;
+            if let Some(outer) =
+                names.iter().find(|it| group.node_id == own && target.starts_with(it))
+            {
+                return Err(plain(format!(
+                    "the backup would contain itself: name a folder outside {outer}"
+                )));
+            }
+            if content.is_folder_data && names.iter().any(|it| it == folder) && group.node_id != own
+            {
+                return Err(plain(format!(
+                    "a service writes to the project's folder on {}: run 'skep compose move' first",
+                    group.node_name
+                )));
+            }
+        }
+        for path in files.files.iter().map(|it| &it.path).filter(|it| !contains(folder, it)) {
+            if !content.exports.iter().flat_map(|it| &it.names).any(|it| contains(it, path)) {
+                content.exports.push(Export {
+                    client: ctx.client.clone(),
+                    names: vec![path.clone()],
+                    bytes: 0,
+                    node: String::new(),
+                });
+            }
+        }
+        if !content.is_folder_data {
+            let inside = data
+                .iter()
+                .copied()
+                .filter(|it| !content.is_configuration(it))
+                .chain(&excluded)
+                .filter(|it| *it != folder && contains(folder, it));
+            content.skipped = inside
+                .flat_map(|it| with_replaced(Path::new(it)))
+                .chain([target.to_owned()])
+                .collect();
+            content.bytes += Backup::estimate(Path::new(folder), &content.skipped);
+        }
+        Ok(content)
+    }
+
+    fn leave_out(&mut self, name: &str, reason: &str) {
+        self.left_out.push(LeftOut { name: name.to_owned(), reason: reason.to_owned() });
+    }
+
+    /// Whether this is a volume that the backup neither saves nor leaves out on purpose.
+    pub(super) fn lacks_volume(&self, name: &str) -> bool {
+        let saved = self.exports.iter().flat_map(|it| &it.names);
+        !is_bind(name) && saved.chain(self.left_out.iter().map(|it| &it.name)).all(|it| it != name)
+    }
+
+    fn is_configuration(&self, name: &str) -> bool {
+        self.configuration.iter().any(|it| contains(it, name))
+    }
+
+    fn add_configuration(&mut self, group: &ProjectGroup, folder: &str, client: &Client) {
+        for name in group.data.iter().filter(|it| group.read_only.contains(it)) {
+            let path = format!("/skep/data?version=true&name={}", encode(name));
+            let version = |client: &Client| client.get::<DataStatus>(&path).ok()?.version;
+            let real = |path: &str| Path::new(path).canonicalize().ok();
+            let is_inside = Path::new(name).strip_prefix(folder).is_ok_and(|rest| {
+                name != folder
+                    && real(name).is_some()
+                    && real(name) == real(folder).map(|it| it.join(rest))
+            });
+            let is_separate = group.data.iter().all(|it| {
+                it == name || !contains(it, name) || (it == folder && group.read_only.contains(it))
+            });
+            let Some(here) = (is_inside && is_separate).then(|| version(client)).flatten() else {
+                continue;
+            };
+            self.configuration.push(name.clone());
+            let there = version(&client.on_node(&group.node_id));
+            if there.is_some_and(|it| here.newer_part_of(&it).is_some()) {
+                self.warnings.push(format!(
+                    "the backup has {name} as it is here, but the service uses a newer version on {}: copy that here", group.node_name
+                ));
+            }
+        }
+    }
+
+    /// Returns the names that it has added.
+    fn add_group(
+        &mut self,
+        group: &ProjectGroup,
+        folder: &str,
+        included: &[String],
+        client: &Client,
+    ) -> Result<Vec<String>, CliError> {
+        let mut names = group.data.clone();
+        names.retain(|name| {
+            self.left_out.iter().all(|it| it.name != *name)
+                && !self.is_configuration(name)
+                && !(name == folder && group.read_only.contains(name))
+        });
+        for parent in
+            Vec::from_iter(names.extract_if(.., |name| name != folder && contains(name, folder)))
+        {
+            self.leave_out(&parent, "it contains the project's folder");
+        }
+        let all = names.clone();
+        names.retain(|name| all.iter().all(|outer| outer == name || !contains(outer, name)));
+        if let Some(inner) =
+            self.left_out.iter().find(|it| names.iter().any(|outer| contains(outer, &it.name)))
+        {
+            return Err(plain(format!(
+                "{} cannot be left out, because it is inside another mount",
+                inner.name
+            )));
+        }
+        if !group.problem.is_empty() && !names.is_empty() {
+            return Err(plain(format!("{}. To save the rest, add --exclude", group.problem)));
+        }
+        let client = client.on_node(&group.node_id);
+        for name in Vec::from_iter(names.extract_if(.., |it| group.with_options.contains(it))) {
+            self.leave_out(&name, "it has driver options, so skep does not store its data");
+        }
+        if names.is_empty() {
+            return Ok(names);
+        }
+        let sizes = data::archive_sizes(&client, &group.node_name, &names)?;
+        let node = if group.obstacle.is_empty() { String::new() } else { group.node_name.clone() };
+        let mut export = Export { client, names: Vec::new(), bytes: 0, node };
+        for (name, bytes) in names.into_iter().zip(sizes) {
+            if bytes > READ_ONLY_BYTES_MAX
+                && group.read_only.contains(&name)
+                && !included.contains(&name)
+            {
+                self.leave_out(&name, "it is large and read-only; --include saves it");
+            } else {
+                self.is_folder_data |= name == folder;
+                export.bytes += bytes;
+                export.names.push(name);
+            }
+        }
+        let names = export.names.clone();
+        self.bytes += export.bytes;
+        self.exports.extend(Some(export).filter(|it| !it.names.is_empty()));
+        Ok(names)
+    }
+
+    /// Adds the images that were built or loaded, or that their registries have dropped.
+    pub(super) fn add_images(
+        &mut self,
+        services: &[SavedService],
+        ctx: &mut Context,
+    ) -> Result<(), CliError> {
+        let nodes = nodes::reachable(&ctx.client)?;
+        for SavedService { image, .. } in services.iter().filter(|it| it.image.contains('@')) {
+            let found = nodes.iter().find_map(|node| Some((node, inspect(&node.client, image)?)));
+            let Some((node, found)) = found.filter(|_| !self.images.contains_key(image)) else {
+                continue;
+            };
+            let login = registry_auth::header_or_warn(ctx, image)?;
+            let look_up = || {
+                ctx.client
+                    .with_registry_auth(login.as_deref())
+                    .get_text(&format!("/distribution/{}/json", encode(image)))
+            };
+            if found.repo_digests.is_empty() || look_up().is_err_and(|it| it.is_not_found()) {
+                let response = node.client.stream("GET", &save_path(image), Payload::None)?;
+                let size = response
+                    .headers
+                    .get(ARCHIVE_SIZE_HEADER)
+                    .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+                self.bytes += size.unwrap_or(0);
+                self.images.insert(image.clone(), node.client.clone());
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn save_path(image: &str) -> String {
+    format!("/images/get?names={}", encode(image))
+}
+
+/// A path, and the outdated copies that skep has set aside beside it.
+fn with_replaced(path: &Path) -> Vec<PathBuf> {
+    let prefix = format!("{}.replaced-", path.display());
+    let siblings = path
+        .parent()
+        .and_then(|it| it.read_dir().ok())
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|it| it.path());
+    siblings
+        .filter(|it| it.to_string_lossy().starts_with(&prefix))
+        .chain([path.to_owned()])
+        .collect()
+}
+
+pub(super) fn saved_service(spec: &ServiceSpec) -> SavedService {
+    let placement = spec.task_template.placement.clone().unwrap_or_default();
+    SavedService {
+        key: key_of(spec).to_owned(),
+        image: image_of(spec).to_owned(),
+        file_image: spec.labels.get(LABEL_IMAGE).cloned().unwrap_or_default(),
+        constraints: placement.constraints,
+        platforms: placement.platforms,
+    }
+}
+
+/// A path as the file names it, or relative to the project's folder, if the path depends on either.
+pub(super) fn source_of(project: &Project, path: &str) -> String {
+    let services =
+        project.root.entries_at("services").map(|it| it.1).chain(project.inactive.values());
+    let binds = services
+        .flat_map(|it| it.items_at("volumes"))
+        .filter(|it| it.str_at("type") == Some("bind"));
+    let written = binds
+        .filter_map(|it| it.str_at("source"))
+        .find(|it| project.resolve(it) == Path::new(path));
+    let inside = || {
+        Path::new(path)
+            .strip_prefix(&project.directory)
+            .ok()
+            .map(|it| format!("./{}", it.display()))
+    };
+    written.map(str::to_owned).or_else(inside).unwrap_or_default()
+}

@@ -1,0 +1,37 @@
+//! `compose backup` and `compose restore`. `model::engine::project_backup` describes the format.
+//!
+//! ```text
+//! save     writes the archives, and stops and starts the services for `--stop`
+//! content  decides what a backup contains
+//! restore  verifies a backup, asks, and imports its data and images
+//! files    unpacks the project's folder, and merges it into the current directory
+//! folder   the backup's own folder
+//! ```
+//!
+//! **Invariant:** the previous backup stays whole until one rename has published the new manifest. A
+//! restore changes nothing until every archive is verified, and `up` refuses until it has ended.
+
+mod content;
+mod files;
+mod folder;
+mod restore;
+mod save;
+
+use std::io;
+use std::path::Path;
+
+pub(super) use self::restore::run as restore;
+pub(super) use self::save::run as save;
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> CliError {
+    |error| plain(format!("{}: {error}", path.display()))
+}
+
+fn require_local(ctx: &Context) -> Result<(), CliError> {
+    if ctx.client.is_remote() {
+        return Err(plain("this command needs the project's folder on a manager: run it there"));
+    }
+    Ok(())
+}

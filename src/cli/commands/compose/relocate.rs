@@ -1,0 +1,260 @@
+//! `compose move`: brings each group of a project to one node, and then its services without data.
+//!
+//! The command is not atomic. It checks all groups first, and skips those that have arrived, so it is
+//! safe to repeat.
+
+use std::time::{Duration, Instant};
+
+use crate::base::api_access::ApiAccess;
+use crate::base::units::human_size_3;
+use crate::cli::args::compose_data::Move;
+use crate::cli::client::query::resolve_node;
+use crate::cli::client::{Client, data, encode, services};
+use crate::cli::commands::binds::host_warning;
+use crate::cli::commands::standby::{ask, switchover};
+use crate::cli::commands::volume_move::Evacuation;
+use crate::cli::context::Context;
+use crate::cli::deploy::cluster;
+use crate::cli::deploy::deployed::Deployed;
+use crate::cli::deploy::spec::mounts;
+use crate::cli::error::{CliError, plain};
+use crate::cli::tasks::{self, ObservedTask};
+use crate::model::engine::node::Node;
+use crate::model::engine::project::{ProjectChange, ProjectGroup, ProjectState};
+use crate::model::engine::service::Service;
+use crate::model::engine::standby::Standby;
+use crate::model::engine::volume::DataStatus;
+use crate::model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE, contains};
+use crate::model::volume::is_bind;
+
+/// How long the command waits for the services without data to run on the target.
+const START_WAIT_MAX: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+struct Target {
+    id: String,
+    name: String,
+    client: Client,
+}
+
+pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    let client = project.client(&ctx.client).supported()?;
+    let node = resolve_node(&ctx.client, args.node.as_deref().unwrap_or("self"))?;
+    let Node { id, description, .. } = ctx.client.get(&format!("/nodes/{}", encode(&node)))?;
+    let to = &Target { client: ctx.client.on_node(&id), id, name: description.hostname };
+    let (state, name) = (client.state_for_move(&to.id)?, &project.name);
+    if project.services.is_empty() && state.groups.is_empty() {
+        return Err(plain(format!(
+            "project {name} has no service and no data: see 'skep compose ls'"
+        )));
+    }
+    let refusal = |cause: String| {
+        plain(format!("cannot move project {name} to {}, so nothing was changed: {cause}", to.name))
+    };
+    if !state.move_problems.is_empty() {
+        return Err(refusal(state.move_problems.join("\n")));
+    }
+    let (groups, tasks) = (movable(&state, to), cluster::tasks(&ctx.client, name)?);
+    let followers = Vec::from_iter(
+        project.services.iter().filter(|it| state.followers.contains(&it.spec.name)),
+    );
+    let restarted =
+        Vec::from_iter(followers.iter().copied().filter(|it| runs_elsewhere(it, &tasks, to)));
+    let mut standbys = switchover::between(&ctx.client, None, Some(&to.id))?;
+    standbys.retain(|standby| groups.iter().any(|it| switches(it, standby)));
+    let staying = state.groups.iter().filter(|it| it.node_id != to.id && !it.obstacle.is_empty());
+    let staying = Vec::from_iter(staying.map(|it| {
+        format!("{} stays on {}, because {}.", it.data.join(", "), it.node_name, it.obstacle)
+    }));
+    if groups.is_empty() && restarted.is_empty() {
+        if !staying.is_empty() && state.groups.iter().all(|it| it.node_id != to.id) {
+            return Err(refusal(staying.join("\n")));
+        }
+        staying.iter().try_for_each(|it| ctx.print_error(it))?;
+    } else {
+        let mut lines = vec![format!("Project {name} moves to {}:", to.name)];
+        let data = describe_data(&groups, &standbys, to, &ctx.client)
+            .map_err(|it| refusal(it.to_string()))?;
+        let services = describe_services(project, &groups, &restarted, to);
+        lines.extend(data.into_iter().chain(services).chain(staying).map(|it| format!("  {it}")));
+        ask(&lines.join("\n"), args.force, ctx)?;
+    }
+    for standby in &standbys {
+        switchover::begin(standby, ctx)?.map_or(Ok(()), |it| Err(plain(it)))?;
+        switchover::wait(standby, ctx)?;
+    }
+    Evacuation::of_groups(&movable(&client.state_for_move(&to.id)?, to), &to.id, ctx)?
+        .finish(ctx)?;
+    move_followers(project, &followers, to, ctx)?;
+    client.change(&ProjectChange { home: Some(to.name.clone()), ..<_>::default() })?;
+    ctx.print_line(&format!("Project {name} is on {}", to.name))
+}
+
+fn movable<'a>(state: &'a ProjectState, to: &Target) -> Vec<&'a ProjectGroup> {
+    state.groups.iter().filter(|it| it.node_id != to.id && it.obstacle.is_empty()).collect()
+}
+
+fn switches(group: &ProjectGroup, standby: &Standby) -> bool {
+    standby.holder_id == group.node_id
+        && group.roots.iter().any(|it| standby.covers(it) || standby.excluded.contains(it))
+}
+
+fn runs_elsewhere(service: &Service, tasks: &[ObservedTask], to: &Target) -> bool {
+    tasks.iter().any(|it| {
+        it.service_id == service.id && it.should_run() && !it.has_ended() && it.node_id != to.id
+    })
+}
+
+/// Also checks the target's disks.
+fn describe_data(
+    groups: &[&ProjectGroup],
+    standbys: &[Standby],
+    to: &Target,
+    client: &Client,
+) -> Result<Vec<String>, CliError> {
+    let (mut all, mut needs, host) = (Vec::new(), Vec::new(), &to.name);
+    for group in groups {
+        let standby = standbys.iter().find(|it| switches(group, it));
+        if let Some(Standby { problem, .. }) =
+            standby.filter(|it| !it.can_copy && !it.problem.is_empty())
+        {
+            return Err(plain(problem.clone()));
+        }
+        let sizes = match standby {
+            Some(_) => vec![0; group.roots.len()],
+            None => data::archive_sizes(
+                &client.on_node(&group.node_id),
+                &group.node_name,
+                &group.roots,
+            )?,
+        };
+        needs.extend(group.roots.iter().cloned().zip(sizes));
+        all.extend(group.roots.iter().map(|_| (*group, standby)));
+    }
+    let (statuses, mut lines) = (data::check_space(&to.client, host, &needs)?, Vec::new());
+    for (((name, bytes), status), (group, standby)) in needs.iter().zip(statuses).zip(all) {
+        let (from, is_written) =
+            (&group.node_name, is_bind(name) && !group.read_only.contains(name));
+        lines.push(match standby {
+            Some(it) if it.excluded.contains(name) => format!("WARNING: {name} stays on {from}, because the standby leaves it out. Services get what {host} has there."),
+            Some(_) if is_written => format!("{name} switches to its standby, and leaves its folder on {from}."),
+            Some(_) => format!("{name} switches from {from} to its standby."),
+            None if !is_bind(name) && status.has_content => {
+                return Err(plain(format!("{host} has another volume {name}: remove it with 'skep volume rm --node {host} {name}'")));
+            }
+            None if is_written => format!("{name} ({}) is copied, and renamed to NAME.replaced-DATE-N on {from}.", human_size_3(*bytes)),
+            None => format!("{name} ({}) is copied from {from}.", human_size_3(*bytes)),
+        });
+        if is_written && status.has_content && standby.is_none_or(|it| !it.excluded.contains(name))
+        {
+            lines.push(format!(
+                "The files that {host} has in {name} are renamed to NAME.replaced-DATE-N."
+            ));
+        }
+    }
+    Ok(lines)
+}
+
+fn describe_services(
+    project: &Deployed,
+    groups: &[&ProjectGroup],
+    restarted: &[&Service],
+    to: &Target,
+) -> Vec<String> {
+    let mut names = Vec::from_iter(
+        groups.iter().flat_map(|it| &it.services).chain(restarted.iter().map(|it| &it.spec.name)),
+    );
+    let own = Vec::from_iter(project.services.iter().filter(|it| names.contains(&&it.spec.name)));
+    names.retain(|name| own.iter().all(|it| it.spec.name != **name));
+    let list = |names: Vec<&String>| {
+        Some(Vec::from_iter(names.into_iter().cloned()).join(", ")).filter(|it| !it.is_empty())
+    };
+    let mut lines = Vec::from_iter(
+        list(own.iter().map(|it| &it.spec.name).collect())
+            .map(|it| format!("These services start in new containers: {it}.")),
+    );
+    lines.extend(
+        list(names).map(|it| {
+            format!("These services of other projects share the data, and move too: {it}.")
+        }),
+    );
+    for Service { spec, .. } in own {
+        lines.extend(host_warning(spec, &to.name));
+        let binds = mounts(spec)
+            .iter()
+            .filter(|it| it.r#type == "bind" && ApiAccess::from_source(&it.source).is_none());
+        let devices = spec
+            .task_template
+            .container_spec
+            .iter()
+            .flat_map(|it| &it.devices)
+            .map(|it| &it.path_on_host);
+        for path in binds.map(|it| &it.source).chain(devices).filter(|it| is_bind(it)) {
+            let is_moved = groups.iter().flat_map(|it| &it.roots).any(|root| contains(root, path));
+            let status =
+                || to.client.get::<DataStatus>(&format!("/skep/data?name={}", encode(path)));
+            if !is_moved && status().is_ok_and(|it| !it.exists) {
+                lines.push(format!(
+                    "WARNING: service {} may stop working, because {} lacks {path}.",
+                    spec.name, to.name
+                ));
+            }
+        }
+    }
+    lines
+}
+
+/// Makes the target their preferred node, and restarts those that run elsewhere.
+fn move_followers(
+    project: &Deployed,
+    followers: &[&Service],
+    to: &Target,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let (tasks, mut restarted) = (cluster::tasks(&ctx.client, &project.name)?, Vec::new());
+    for service in followers {
+        let restarts = runs_elsewhere(service, &tasks, to);
+        let is_there = tasks
+            .iter()
+            .any(|it| it.service_id == service.id && it.should_run() && it.node_id == to.id);
+        services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
+            let old = spec.labels.insert(LABEL_PREFERRED_NODE.to_owned(), to.id.clone());
+            let count = spec.labels.get(LABEL_MOVES).and_then(|it| it.parse::<u64>().ok());
+            spec.labels
+                .insert(LABEL_MOVES.to_owned(), count.unwrap_or(0).saturating_add(1).to_string());
+            spec.task_template.force_update += u64::from(restarts);
+            Ok(!is_there || old.as_ref() != Some(&to.id))
+        })?;
+        restarted.extend(restarts.then_some(*service));
+    }
+    let start = Instant::now();
+    for Service { id, spec, .. } in restarted {
+        ctx.print_error(&format!("Restarting service {} on {}", spec.name, to.name))?;
+        loop {
+            let service: Service = ctx.client.get(&services::path(id))?;
+            let mut tasks = cluster::tasks(&ctx.client, &project.name)?;
+            tasks.retain(|it| {
+                it.service_id == *id
+                    && it.spec.force_update == service.spec.task_template.force_update
+            });
+            let placed = tasks.iter().rfind(|it| !it.node_id.is_empty());
+            let cause = match tasks::start_obstacle(&service, &tasks, &|_| true) {
+                _ if placed.is_some_and(|it| it.node_id != to.id) => {
+                    "the scheduler has chosen another node".to_owned()
+                }
+                None if placed.is_some() => break,
+                Some(error) if !error.is_empty() && tasks.len() > 2 => error,
+                _ if start.elapsed() > START_WAIT_MAX => "it has not started yet".to_owned(),
+                _ => {
+                    std::thread::sleep(POLL_INTERVAL);
+                    continue;
+                }
+            };
+            return Err(plain(format!(
+                "service {0} does not run on {1}: {cause}: see 'skep service ps {0}'",
+                spec.name, to.name
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! Reports what the user has done in a project's folder if it would have no effect: files that the
+//! service does not use, and a rename that has left data behind.
+
+use super::Planner;
+use super::find::Found;
+use super::service::Planned;
+use crate::base::id::NodeId;
+use crate::model::compose_labels::project_and_service;
+use crate::model::engine::volume::DataVersion;
+use crate::model::kind::ServiceKind;
+use crate::model::project_record::Folder;
+use crate::model::volume::{argument, is_bind};
+
+impl Planner<'_> {
+    /// Reports this node's files at a path whose data is on `node`. An unpacked backup refuses the
+    /// deploy. What skep itself has left in place gets a warning.
+    pub(super) fn report_unused(
+        &self,
+        found: &Found<'_>,
+        node: NodeId,
+        here: Option<&DataVersion>,
+    ) {
+        let (Found { service, name: path, .. }, catalog) = (found, self.catalog);
+        let (host, arg) = (catalog.node_name(node), argument(path));
+        let cause =
+            format!("the service uses {path} on {host}, and the files on this node have no effect");
+        let is_shared = |id| self.status(path, id).is_some_and(|it| it.is_network);
+        let is_left = catalog.reported(self.local, path).is_some()
+            || catalog.standbys().iter().any(|it| it.excludes(path))
+            || [self.local, node].into_iter().any(is_shared);
+        if !service.admits(self.local) {
+            let created = service.old.as_ref().map(|old| old.service.meta.created.0);
+            if here.is_none_or(|here| Some(here.changed) > created) {
+                service.warn(&format!(
+                    "{cause}, because services can write to it: make all its mounts read-only if it \
+                     is configuration, or else replace the data with 'skep volume import --replace {arg}'"
+                ));
+            }
+        } else if is_left || !found.is_in_use || !service.kind().is_compose() {
+            service.warn(&format!(
+                "{cause}, because services can write to it: make all its mounts read-only if it is \
+                 configuration, or else use the files there"
+            ));
+        } else {
+            service.result.borrow_mut().has_unused_files = true;
+            service.refuse(&format!(
+                "{cause}. To keep the data from {host} and set these files aside, run 'skep compose \
+                 move'. To use these files instead, run 'skep compose down', 'skep volume release \
+                 --to {} {arg}' and 'skep compose move'",
+                catalog.node_name(self.local)
+            ));
+        }
+    }
+
+    /// Tells a user who may have deleted a directory to start afresh that its data is elsewhere.
+    pub(super) fn report_away(
+        &self,
+        Found { service, name, is_in_use, .. }: &Found<'_>,
+        node: NodeId,
+    ) {
+        let is_new = service.old.is_none() && service.kind() == ServiceKind::Compose;
+        if is_new && *is_in_use && service.admits(self.local) && self.has_content(name, node) {
+            service.warn(&format!(
+                "{name} is not in this folder, but keeps its data on {}: 'skep compose move' brings it here",
+                self.catalog.node_name(node)
+            ));
+        }
+    }
+
+    /// Compares the service with those of the same key in folders that have vanished from this node.
+    pub(super) fn check_renamed_folder(&self, service: &Planned<'_>) {
+        let Some((_, key)) = project_and_service(&service.new.spec().labels) else { return };
+        for (project, record) in self.catalog.projects() {
+            let old = format!("{project}_{key}");
+            let last = record.folders.iter().rfind(|it| it.node == Some(self.local));
+            if let Some(folder) = last.filter(|_| self.catalog.labels_of(&old).is_some()) {
+                let mut claimed = self.catalog.records("");
+                claimed.retain(|name, it| it.claim_of(&old).is_some() && !service.new.mounts(name));
+                if !claimed.is_empty()
+                    && self.status(&folder.path, self.local).is_some_and(|it| !it.exists)
+                {
+                    claimed
+                        .keys()
+                        .for_each(|name| self.check_left_behind(service, project, folder, name));
+                }
+            }
+        }
+    }
+
+    fn check_left_behind(&self, service: &Planned<'_>, project: &str, folder: &Folder, name: &str) {
+        let (catalog, folder, own) = (self.catalog, &folder.path, service.new.spec());
+        let rest = name.strip_prefix(if is_bind(name) { folder } else { project });
+        let Some(rest) = rest.filter(|it| it.starts_with(if is_bind(name) { '/' } else { '_' }))
+        else {
+            return;
+        };
+        let stack = project_and_service(&own.labels).map_or("", |it| it.0);
+        let Some(new) = service.new.sources().into_iter().find(|it| {
+            let is_same = match is_bind(name) {
+                true => service.is_relative(&it.name) && it.name.ends_with(rest),
+                false => it.name.strip_prefix(stack) == Some(rest),
+            };
+            is_same && catalog.record(&it.name).claims.is_empty()
+        }) else {
+            return;
+        };
+        let is_lost = self.starts_empty(service, &new) && self.may_have_content(name);
+        let mut holders = catalog.record(name).claims.iter().map(|it| it.node).collect::<Vec<_>>();
+        holders.dedup();
+        if is_lost && is_bind(name) {
+            service.refuse(&format!(
+                "{} would start empty, because its data has stayed on {} as {name}: give this folder \
+                 the name {folder} again, run 'skep compose move' in it, and then rename it. To start \
+                 empty, create the directory",
+                new.name,
+                catalog.node_names(&holders)
+            ));
+        } else if is_lost {
+            service.warn(&format!(
+                "volume {} starts empty, while {name} has the data of the vanished folder {folder}: \
+                 if you have renamed that, run 'skep compose down', and add 'name: {project}' to the file",
+                new.name
+            ));
+        } else if is_bind(name)
+            && catalog.standbys().iter().any(|it| {
+                it.covers(name)
+                    && it
+                        .copied
+                        .data
+                        .iter()
+                        .all(|name| self.services.iter().all(|it| !it.new.mounts(name)))
+            })
+        {
+            service.warn(&format!(
+                "the standby of {name} does not follow the renamed folder: run 'skep compose standby \
+                 add', and then 'skep volume standby rm {}'",
+                argument(name)
+            ));
+        }
+    }
+}

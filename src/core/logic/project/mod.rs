@@ -1,0 +1,255 @@
+//! Answers questions about all the data of a Compose project. The project commands and the cluster
+//! check ask them; the leader runs no project.
+//!
+//! A project is not one [`Group`]: its data may be on several nodes, and a service that is tied to its
+//! node must not keep the others there. [`standby`] protects its groups, and [`relocation`] checks
+//! their move.
+
+mod relocation;
+mod standby;
+
+use super::data::locate::followed_claim;
+use super::data::{Catalog, Group, all_slots, image_volumes, mounted_names, sample_task};
+use super::orchestrator::satisfies_constraints;
+use crate::base::collections::BTreeSet;
+use crate::base::id::NodeId;
+use crate::model::engine::project::{
+    LeftOut, ProjectFolder, ProjectGroup, ProjectNotice, ProjectState,
+};
+use crate::model::host_path::may_hold_data;
+use crate::model::kind::ServiceKind;
+use crate::model::local_data::{LABEL_NAMESPACE, contains};
+use crate::model::project_record::{Folder, ProjectRecord};
+use crate::model::service::Service;
+use crate::model::volume::{argument, is_bind};
+
+#[derive(Debug)]
+pub struct Project<'a> {
+    catalog: &'a Catalog<'a>,
+    name: &'a str,
+    record: ProjectRecord,
+    /// Without one-off tasks.
+    services: Vec<&'a Service>,
+    parts: Vec<Part<'a>>,
+    has_pending_claims: bool,
+}
+
+/// A group with data of the project.
+#[derive(Debug)]
+struct Part<'a> {
+    node: NodeId,
+    group: Group<'a>,
+    /// What the project itself mounts.
+    own: Vec<String>,
+}
+
+impl<'a> Project<'a> {
+    /// `listed` names the services of the file, whose data counts also while they are removed. Without
+    /// a file, that is so for all recorded services of a project that is down.
+    #[must_use]
+    pub fn new(catalog: &'a Catalog<'a>, name: &'a str, listed: &[&str]) -> Self {
+        let record = catalog.projects().get(name).cloned().unwrap_or_default();
+        let services = catalog.store.services().map(AsRef::as_ref).filter(|it: &&Service| {
+            it.spec.labels.get(LABEL_NAMESPACE).is_some_and(|it| it == name)
+                && !it.spec.kind().is_one_off()
+        });
+        let services = Vec::from_iter(services);
+        let recorded = record.removed.iter().filter(|_| listed.is_empty() && services.is_empty());
+        let mut removed = Vec::from_iter(
+            recorded.map(|it| it.name.clone()).chain(listed.iter().map(|it| (*it).to_owned())),
+        );
+        removed.retain(|it| catalog.service(it).is_none());
+        let mut project =
+            Self { catalog, name, record, services, parts: Vec::new(), has_pending_claims: false };
+        project.services.clone().into_iter().for_each(|service| project.add_service(service));
+        for (name, record) in catalog.records("").into_iter().filter(|_| !removed.is_empty()) {
+            let claim = record.claims.iter().find(|it| removed.contains(&it.service));
+            claim.inspect(|it| project.add(&name, it.node));
+        }
+        project
+    }
+
+    fn add_service(&mut self, service: &Service) {
+        let catalog = self.catalog;
+        for slot in all_slots(catalog, service) {
+            let task = image_volumes::next_task(catalog, service, slot);
+            for data in catalog.data_of(&service.spec, &task) {
+                let claimed = followed_claim(catalog, &data.name, &task).map(|it| it.node);
+                match (claimed, &catalog.copies(&data.name)[..]) {
+                    (Some(node), _) | (None, &[node]) => self.add(&data.name, node),
+                    (None, _) => {
+                        let mut tasks = catalog.store.tasks_of_service(service.id);
+                        self.has_pending_claims |=
+                            data.makes_claim && tasks.any(|it| it.is_active() && !it.is_assigned());
+                    }
+                }
+            }
+        }
+    }
+
+    fn add(&mut self, name: &String, node: NodeId) {
+        if let Some(part) =
+            self.parts.iter_mut().find(|it| it.node == node && it.group.names.contains(name))
+        {
+            part.own.extend(Some(name.clone()).filter(|it| !part.own.contains(it)));
+            return;
+        }
+        let group = Group::on_node(self.catalog, std::slice::from_ref(name), node);
+        let group = group.with_removed_services(self.catalog, node);
+        if group.names.contains(name) {
+            self.parts.push(Part { node, group, own: vec![name.clone()] });
+        }
+    }
+
+    /// `local` is the node that is asked, and `to` the target of a move.
+    #[must_use]
+    pub fn state(&self, local: Option<NodeId>, to: Option<NodeId>) -> ProjectState {
+        let catalog = self.catalog;
+        let group = |part @ Part { node, group, own }: &Part<'_>| ProjectGroup {
+            node_id: node.to_string(),
+            node_name: catalog.node_name(*node),
+            data: own.clone(),
+            roots: group.roots(),
+            read_only: group.names.iter().filter(|it| catalog.is_read_only(it)).cloned().collect(),
+            with_options: group.volumes_with_options().collect(),
+            services: BTreeSet::from_iter(group.services().map(|it| it.spec.name.to_string()))
+                .into_iter()
+                .collect(),
+            obstacle: self.obstacle(part, to).unwrap_or_default(),
+            problem: self.problem(part).unwrap_or_default(),
+        };
+        let folder = |Folder { node, path, checksum }: &Folder| ProjectFolder {
+            node_name: node.map(|it| catalog.node_name(it)).unwrap_or_default(),
+            is_on_other_node: node.is_some() && *node != local,
+            path: path.clone(),
+            checksum: *checksum,
+        };
+        let followers = to.map(|it| self.followers(it)).unwrap_or_default();
+        ProjectState {
+            groups: self.parts.iter().map(group).collect(),
+            has_pending_claims: self.has_pending_claims,
+            unclaimed: self.unclaimed(),
+            followers: followers.iter().map(|it| it.service.spec.name.to_string()).collect(),
+            move_problems: to.map(|it| self.move_problems(it)).unwrap_or_default(),
+            standby: self.standby_state(),
+            folders: self.record.folders.iter().map(folder).collect(),
+            restoring: self.record.restoring.clone(),
+        }
+    }
+
+    /// Why a part's data cannot be read now.
+    fn problem(&self, Part { node, own, .. }: &Part<'_>) -> Option<String> {
+        let catalog = self.catalog;
+        if catalog.is_gone(*node) {
+            let (name, host) = (&own[0], catalog.node_name(*node));
+            let remedy = catalog.relocation(name, *node, None);
+            return Some(format!(
+                "{name} is on {host}, which is down or removed: wait for it, or {remedy}"
+            ));
+        }
+        own.iter().find_map(|name| catalog.problem(name, *node))
+    }
+
+    /// Why a part can never run on `to`, or without that on any other node.
+    fn obstacle(&self, Part { node, group, .. }: &Part<'_>, to: Option<NodeId>) -> Option<String> {
+        let catalog = self.catalog;
+        let others = catalog.store.nodes().filter(|it| to.map_or(it.id != *node, |to| it.id == to));
+        let others = Vec::from_iter(others);
+        let claims =
+            Vec::from_iter(group.names.iter().flat_map(|it| catalog.record(it).claims.clone()));
+        let removed = self.record.removed.iter().filter(|it| {
+            catalog.service(&it.name).is_none()
+                && claims.iter().any(|claim| claim.service == it.name)
+        });
+        let deployed = group.services().map(|it| (it.spec.name.as_str(), &it.spec.task.placement));
+        let mut placements = deployed.chain(removed.map(|it| (it.name.as_str(), &it.placement)));
+        let tied = placements.find(|(_, placement)| {
+            !others.is_empty()
+                && !others.iter().any(|node| satisfies_constraints(node, &placement.constraints))
+        });
+        let tied =
+            tied.map(|(name, _)| format!("the constraints of service {name} keep it on its node"));
+        let parent = || self.parent_folder(group).map(|it| format!("{it} contains other projects"));
+        tied.or_else(parent).or_else(|| group.check_copyable().err())
+    }
+
+    /// The path through which this project, as a tool, mounts the folders of others in the group.
+    fn parent_folder<'g>(&self, group: &'g Group<'_>) -> Option<&'g String> {
+        group.names.iter().find(|outer| {
+            let mut claims = self.catalog.record(outer).claims.clone();
+            claims
+                .retain(|it| self.services.iter().any(|own| own.spec.name.as_str() == it.service));
+            claims.iter().any(|claim| {
+                group
+                    .names
+                    .iter()
+                    .any(|inner| self.catalog.is_above_project(&claim.service, outer, inner))
+            })
+        })
+    }
+
+    /// What a standby of a part copies. The data of the projects below a tool is not the tool's.
+    fn roots(&self, Part { group, own, .. }: &Part<'_>) -> Vec<String> {
+        if self.parent_folder(group).is_some() { own.clone() } else { group.roots() }
+    }
+
+    /// The mounts that may hold data which skep does not track.
+    fn unclaimed(&self) -> Vec<LeftOut> {
+        let mut names = BTreeSet::from_iter(
+            self.services.iter().flat_map(|it| Vec::from_iter(mounted_names(&sample_task(it, 1)))),
+        );
+        let roots = Vec::from_iter(self.parts.iter().flat_map(|it| &it.group.names));
+        names.retain(|name| may_hold_data(name) && !roots.iter().any(|root| contains(root, name)));
+        let reason = "no service has claimed it, so each node has its own, or it is on the network";
+        names.into_iter().map(|name| LeftOut { name, reason: reason.to_owned() }).collect()
+    }
+
+    /// The start of a command for this project.
+    fn command(&self) -> String {
+        format!("skep compose -p {}", argument(self.name))
+    }
+
+    /// Says how to bring back the data that has left the project's home.
+    fn hint(&self) -> Option<String> {
+        let (catalog, ProjectRecord { home, folders, .. }) = (self.catalog, &self.record);
+        let node = catalog
+            .store
+            .nodes()
+            .find(|it| it.display_name() == *home && catalog.accepts_tasks(it.id))?;
+        // A path outside the folder may be on a disk of its node.
+        let is_portable =
+            |name: &String| !is_bind(name) || folders.iter().any(|it| contains(&it.path, name));
+        let away = self.parts.iter().find(|part| {
+            catalog.node_name(part.node) != *home
+                && part.own.iter().any(is_portable)
+                && self.obstacle(part, Some(node.id)).is_none()
+        })?;
+        Some(format!(
+            "project {} has data on {}, away from its node {home}: '{} move {}' brings it back",
+            self.name,
+            catalog.node_name(away.node),
+            self.command(),
+            argument(home)
+        ))
+    }
+}
+
+/// What the cluster check reports about the deployed projects.
+#[must_use]
+pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
+    let deployed = catalog.store.services().filter_map(|it| {
+        let name = it.spec.labels.get(LABEL_NAMESPACE)?;
+        (it.spec.kind() == ServiceKind::Compose || catalog.projects().contains_key(name))
+            .then_some(name)
+    });
+    let notice = |name: &String| {
+        let project = Project::new(catalog, name, &[]);
+        let (problem, hint) = (project.standby_state().problem, project.hint().unwrap_or_default());
+        (!problem.is_empty() || !hint.is_empty()).then(|| ProjectNotice {
+            name: name.clone(),
+            problem,
+            hint,
+        })
+    };
+    BTreeSet::from_iter(deployed).into_iter().filter_map(notice).collect()
+}
