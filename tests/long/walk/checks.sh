@@ -5,7 +5,7 @@ failed_update_at=
 
 serves_expected() {
   local port
-  for port in 8080 8081; do
+  for port in 8080 8081 8082; do
     output=$(fetch $port state) || output="no response on port $port"
     [ "$output" = "version $serving, edit $edit, file $edit" ] || return 1
   done
@@ -17,6 +17,12 @@ check_service() {
     return
   fi
   WAIT_SECONDS=90 poll serves_expected || die "expected version $serving and edit $edit, but got: $output"
+}
+
+check_together() {
+  local nodes
+  nodes=$(on "$home" stack ps --filter desired-state=running --format '{{.Node}}' shop | sort -u | xargs)
+  [ "$nodes" = "pi$holder" ] || die "the project has moved to pi$holder, but runs on $nodes"
 }
 
 check_data() {

@@ -1,5 +1,6 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # The files of the walk share their variables.
-# The project ~/shop, its registry and its client. `db` keeps rows in ./data, and `web` has no data.
+# The project ~/shop, its registry and its client. `db` keeps rows in ./data, `proxy` has only a
+# configuration file, and `web` has no data.
 
 need_registry
 need_packages dnsmasq:dnsmasq-base
@@ -15,6 +16,8 @@ state=running serving=1 edit=0 edited_at=0 home=1 holder=1
 published=0 is_published_broken=false
 # The boards that have the user's folder.
 folders=([1]=1)
+# What the last backup on each board has: its version, its edit and its time.
+backups=()
 
 # The switch also serves as the router's name server, which the strict check asks.
 start_router() {
@@ -60,7 +63,7 @@ user() {
 chore() { user "$1" || die "'$1' has failed on pi$home: $output"; }
 
 write_files() {
-  chore "echo $edit >app.conf; cat >compose.yaml <<YAML
+  chore "echo $edit | tee app.conf >Caddyfile; cat >compose.yaml <<YAML
 services:
   db:
     image: &image $registry/app
@@ -73,8 +76,14 @@ services:
     restart: unless-stopped
     environment: {EDIT: $edit}
     ports: [8080:80]
+  proxy:
+    image: *image
+    restart: unless-stopped
+    environment: {EDIT: $edit}
+    volumes: [./Caddyfile:/app.conf:ro]
+    ports: [8082:80]
 YAML
-sync . app.conf compose.yaml"
+sync . app.conf Caddyfile compose.yaml"
 }
 
 # Starts the boards, and deploys the project with its standby.   usage: start_project LOG_FILE
@@ -88,7 +97,7 @@ start_project() {
   chore 'echo mine >notes.txt; sync notes.txt'
   write_files
   chore 'skep compose up -d'
-  chore 'skep volume standby add --interval 5s ./data'
+  chore 'skep compose standby add --interval 5s'
 }
 
 # usage: fetch PORT PATH

@@ -5,9 +5,10 @@
 # The steps that are possible in each state of the project. A repeated name is more likely.
 declare -A steps=(
   [running]="up down down stop edit good_update good_update bad_update bad_update prune move reboot power_cut
-    interrupted_update power_cut_in_update takeover"
-  [stopped]="up start start down edit prune reboot power_cut"
-  [down]="up up pull_and_up edit prune reboot power_cut"
+    interrupted_update power_cut_in_update takeover move_project move_project interrupted_move backup backup
+    restore unpack rename other_folder standby_again"
+  [stopped]="up start start down edit prune reboot power_cut move_project"
+  [down]="up up pull_and_up edit prune reboot power_cut move_project"
 )
 
 nightly='skep compose update --restore-data --monitor 2'
@@ -71,6 +72,90 @@ step_move() {
   chore "skep volume move ./data pi$holder"
 }
 
+step_move_project() {
+  holder=$((3 - holder))
+  chore "skep compose move --force pi$holder"
+  [ "$state" != running ] || check_together
+}
+
+step_interrupted_move() {
+  user "timeout --signal INT $((1 + RANDOM % 3)) skep compose move --force pi$((3 - holder))" || :
+  step_move_project
+}
+
+step_standby_again() { chore 'skep compose standby rm --force && skep compose standby add --interval 5s'; }
+
+step_backup() {
+  local flag=
+  ((RANDOM % 2)) || flag=--stop
+  backups[home]="$serving $edit $((EPOCHSECONDS - 1))"
+  chore "skep compose backup $flag ../backup; sync -f ."
+}
+
+# The restore announces the time of its backup. The later rows are gone.
+step_restore() {
+  local time
+  [ -n "${backups[home]:-}" ] || step_backup
+  step_down
+  chore 'skep compose restore --force ../backup'
+  read -r serving edit time <<<"${backups[home]}"
+  edited_at=$EPOCHSECONDS
+  awk -v limit="$time" '$2 < limit' "$acknowledged" >"$acknowledged.kept"
+  cat "$acknowledged.kept" >"$acknowledged"
+  step_up
+  wait_for_round
+}
+
+has_round_since() { (($(api_of "$home" /skep/standbys | jq '(.[0].Age // 1e18) / 1e9 | ceil') < EPOCHSECONDS - $1)); }
+
+# A takeover right after a restore would undo it, as it undoes any write since the last round.
+wait_for_round() { WAIT_SECONDS=60 wait_for "a round" has_round_since "$EPOCHSECONDS"; }
+
+bring_home() {
+  holder=$home
+  chore 'skep compose move --force'
+}
+
+send_away() {
+  holder=$((3 - home))
+  chore "skep compose move --force pi$holder"
+}
+
+# The user unpacks old files into ./data while the data is away, and then decides against them.
+step_unpack() {
+  send_away
+  chore 'mkdir -p data; echo old >data/rows'
+  ! user 'skep compose up -d' || die "up has ignored the unpacked files"
+  [[ $output = *"'skep compose move'"* ]] || die "up names no remedy: $output"
+  bring_home
+  chore 'grep -qx old data.replaced-*/rows'
+}
+
+# A renamed folder must not start without its data.
+step_rename() {
+  send_away
+  step_down
+  ! user 'mv ../shop ../store; cd ../store; skep compose up -d' || die "the renamed folder has started empty"
+  [[ $output = *'would start empty'* ]] || die "up names no cause: $output"
+  at_home "$home" 'mv store shop; sync -f .'
+  step_up
+}
+
+# The user continues on the other board, whose folder is missing or outdated.
+step_other_folder() {
+  bring_home
+  step_edit
+  home=$((3 - home))
+  if [ -n "${folders[home]:-}" ]; then
+    ! user 'skep compose up -d' || die "the outdated folder has replaced newer files"
+    [[ $output = *'compose checkout --force shop'* ]] || die "up names no remedy: $output"
+  fi
+  chore 'skep compose checkout --force shop; echo mine >notes.txt'
+  folders[home]=$home
+  bring_home
+  step_up
+}
+
 has_two_managers() { [ "$(on "$home" node ls --format '{{.Status}} {{.ManagerStatus}}' | grep -cE '^Ready (Leader|Reachable)')" = 2 ]; }
 
 # usage: boot NODE…
@@ -121,7 +206,7 @@ step_power_cut_in_update() {
 }
 
 # The holder dies. The takeover announces the loss of the writes since the last round, which may
-# include an edit of app.conf.
+# include an edit of a configuration file.
 step_takeover() {
   local dead=$holder limit=$((EPOCHSECONDS - 30))
   board_off "$dead"
@@ -132,7 +217,7 @@ step_takeover() {
   grep -q 'lost' <<<"$output" || die "the takeover has announced no loss: $output"
   cat "$acknowledged.kept" >"$acknowledged"
   chore 'skep compose checkout --force shop; skep compose up -d; sync -f .'
-  ((edited_at < limit)) || chore "echo $edit >app.conf; sync app.conf; skep compose restart db"
+  ((edited_at < limit)) || chore "echo $edit | tee app.conf >Caddyfile; sync -f .; skep compose restart"
   [ -n "${folders[home]:-}" ] || chore 'echo mine >notes.txt; sync -f .'
   folders[home]=$home
   boot "$dead"
