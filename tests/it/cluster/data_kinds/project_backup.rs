@@ -188,6 +188,23 @@ fn a_folder_that_is_data_itself_is_restored_whole() {
 }
 
 #[test]
+fn a_restore_replaces_a_mounted_directory_as_a_whole() {
+    let site = Site::new(1);
+    site.put(PI1, "~/app/conf/a.conf", "first");
+    site.put(PI1, "~/app/same/b.conf", "first");
+    site.compose_file(&["db: image: plain, volumes: ['./conf:/conf:ro', './same:/same:ro']"]);
+    site.run("compose up -d");
+    site.run("compose backup ../backup");
+    site.put(PI1, "~/app/conf/a.conf", "broken");
+    site.put(PI1, "~/app/conf/z.conf", "broken");
+    site.run("compose down -t 0");
+    let restored = site.run("compose restore ../backup");
+    assert!(!format!("{restored:?}").contains("same is renamed"), "{restored:?}");
+    site.run("compose up -d");
+    assert_eq!(site.run("compose exec -T db sh -c 'cat /conf/*'").out, "first");
+}
+
+#[test]
 fn a_backup_has_the_folders_configuration_wherever_its_service_runs() {
     let site = Site::new(2);
     site.put(PI1, "~/app/app.conf", "first");

@@ -286,16 +286,19 @@ pub(super) fn saved_service(spec: &ServiceSpec) -> SavedService {
     }
 }
 
-/// A path as the file names it, or relative to the project's folder, if the path depends on either.
-pub(super) fn source_of(project: &Project, path: &str) -> String {
+/// The sources of the binds, as the file names them.
+pub(super) fn bind_sources(project: &Project) -> impl Iterator<Item = &str> {
     let services =
         project.root.entries_at("services").map(|it| it.1).chain(project.inactive.values());
     let binds = services
         .flat_map(|it| it.items_at("volumes"))
         .filter(|it| it.str_at("type") == Some("bind"));
-    let written = binds
-        .filter_map(|it| it.str_at("source"))
-        .find(|it| project.resolve(it) == Path::new(path));
+    binds.filter_map(|it| it.str_at("source"))
+}
+
+/// A path as the file names it, or relative to the project's folder, if the path depends on either.
+pub(super) fn source_of(project: &Project, path: &str) -> String {
+    let written = bind_sources(project).find(|it| project.resolve(it) == Path::new(path));
     let inside = || {
         Path::new(path)
             .strip_prefix(&project.directory)

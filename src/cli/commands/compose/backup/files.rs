@@ -1,12 +1,14 @@
 //! Unpacks a backup's project folder beside the current directory's files, and merges the two.
 //!
-//! A file that differs is renamed, never deleted. The files that the backup lacks stay.
+//! A file that differs is renamed, never deleted. The files that the backup lacks stay, except in a
+//! mounted directory: a program may read every file there, so that is replaced as a whole.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use super::content::bind_sources;
 use super::failed;
 use crate::archive;
 use crate::base::io_error::if_exists;
@@ -14,6 +16,7 @@ use crate::cli::deploy::load::{LoadOptions, load};
 use crate::cli::error::{CliError, plain, report};
 use crate::compose::load::Need;
 use crate::compose::project::Project;
+use crate::model::engine::project_backup::Manifest;
 
 const STAGING: &str = ".skep-restore";
 
@@ -67,23 +70,40 @@ impl Staged {
         })
     }
 
-    /// Finds the changes. If `is_data`, no existing entry stays but the one that holds `backup`.
-    pub(super) fn compare(&mut self, is_data: bool, backup: &Path) -> Result<(), CliError> {
-        if is_data {
+    /// Finds the changes. If the folder is data, no existing entry stays but the one that holds `backup`.
+    pub(super) fn compare(
+        &mut self,
+        manifest: &Manifest,
+        file: Option<&Project>,
+        backup: &Path,
+    ) -> Result<(), CliError> {
+        if manifest.is_folder_data {
             let existing = entries(&self.target)?.into_iter().map(|it| self.target.join(it));
             self.replaced =
                 existing.filter(|it| !it.ends_with(STAGING) && !backup.starts_with(it)).collect();
         }
-        self.compare_directory(Path::new(""))
+        let inside =
+            |path: &Path, folder: &Path| path.strip_prefix(folder).ok().map(Path::to_owned);
+        let sources = file.iter().flat_map(|file| bind_sources(file).map(|it| file.resolve(it)));
+        let mut mounted = Vec::from_iter(sources.filter_map(|it| inside(&it, &self.root)));
+        let separate = manifest.left_out.iter().map(|it| &it.name);
+        let separate = separate.chain(manifest.data.iter().map(|it| &it.archive.name));
+        let separate = separate.filter_map(|it| inside(it.as_ref(), manifest.folder.as_ref()));
+        for path in separate.chain(inside(backup, &self.target)) {
+            mounted.retain(|it| !path.starts_with(it));
+        }
+        self.compare_directory(Path::new(""), &mounted)
     }
 
-    fn compare_directory(&mut self, directory: &Path) -> Result<(), CliError> {
+    fn compare_directory(&mut self, directory: &Path, mounted: &[PathBuf]) -> Result<(), CliError> {
         for path in entries(&self.root.join(directory))?.into_iter().map(|it| directory.join(it)) {
             let (new, old) = (self.root.join(&path), self.target.join(&path));
             if old.symlink_metadata().is_err() || self.replaced.contains(&old) {
                 self.added.push(path);
-            } else if [&new, &old].iter().all(|it| it.is_dir() && !it.is_symlink()) {
-                self.compare_directory(&path)?;
+            } else if !mounted.contains(&path)
+                && [&new, &old].iter().all(|it| it.is_dir() && !it.is_symlink())
+            {
+                self.compare_directory(&path, mounted)?;
             } else if !are_equal(&new, &old).map_err(failed(&old))? {
                 self.replaced.push(old);
                 self.added.push(path);
@@ -125,6 +145,15 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
 
 fn are_equal(a: &Path, b: &Path) -> io::Result<bool> {
     let [one, other] = [a.symlink_metadata()?, b.symlink_metadata()?];
+    if one.is_dir() && other.is_dir() {
+        for entry in fs::read_dir(a)? {
+            let name = entry?.file_name();
+            if if_exists(are_equal(&a.join(&name), &b.join(&name)))? != Some(true) {
+                return Ok(false);
+            }
+        }
+        return Ok(fs::read_dir(a)?.count() == fs::read_dir(b)?.count());
+    }
     if (one.file_type(), one.size()) != (other.file_type(), other.size()) {
         return Ok(false);
     }

@@ -63,9 +63,9 @@ pub(in crate::cli::commands::compose) fn run(
         ));
     }
     let mut staged = Staged::new(&backup.path_of(&manifest.files), &directory)?;
-    staged.compare(manifest.is_folder_data, &backup.path)?;
     // The project may need variables of the shell, or a file that is not in place yet.
     let file = staged.load(&manifest.options, files.name.clone()).ok();
+    staged.compare(&manifest, file.as_ref(), &backup.path)?;
     let loaded = file.as_ref().and_then(|it| it.root.str_at("name"));
     let name = &loaded.or(files.name.as_deref()).unwrap_or(&manifest.project).to_owned();
     let cluster = Cluster::fetch(&ctx.client, name)?;
