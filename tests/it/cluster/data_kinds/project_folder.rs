@@ -88,6 +88,13 @@ fn a_renamed_folder_does_not_start_empty_silently() {
     site.run("compose move");
     site.run("compose standby add --exclude cache");
     rename(&mut site, "store");
+    site.folder = "unrelated";
+    let file = fs::read_to_string(site.path(PI1, "~/store/compose.yaml")).unwrap();
+    site.put(PI1, "~/unrelated/compose.yaml", &file.replace("  cache: {", "  other: {"));
+    site.put(PI1, "~/unrelated/app.conf", "other");
+    assert!(!site.run("compose up -d").err.contains("does not follow"));
+    site.run("compose down -t 0");
+    site.folder = "store";
     let warnings = site.run("compose up -d").err;
     assert_eq!(site.read("db", "/data/rows"), "live");
     assert_has(&warnings, &["volume store_cache starts empty", "add 'name: app'"]);

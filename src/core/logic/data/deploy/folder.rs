@@ -121,20 +121,17 @@ impl Planner<'_> {
                  if you have renamed that, run 'skep compose down', and add 'name: {project}' to the file",
                 new.name
             ));
-        } else if is_bind(name)
-            && catalog.standbys().iter().any(|it| {
-                it.covers(name)
-                    && it
-                        .copied
-                        .data
-                        .iter()
-                        .all(|name| self.services.iter().all(|it| !it.new.mounts(name)))
-            })
-        {
+        } else if is_bind(name) && self.has_content(&new.name, self.local) {
+            let is_unused = |name: &String| self.services.iter().all(|it| !it.new.mounts(name));
+            let standbys = catalog.standbys();
+            let left =
+                standbys.iter().find(|it| it.covers(name) && it.copied.data.iter().all(is_unused));
+            // One name selects the whole standby.
+            let Some(first) = left.and_then(|it| it.copied.data.first()) else { return };
             service.warn(&format!(
-                "the standby of {name} does not follow the renamed folder: run 'skep compose standby \
+                "the standby of {folder} does not follow the renamed folder: run 'skep compose standby \
                  add', and then 'skep volume standby rm {}'",
-                argument(name)
+                argument(first)
             ));
         }
     }
