@@ -121,6 +121,7 @@ const COMPOSE_LAYERS: &[&str] = &[
     "checkout",
     "inspect",
     "list",
+    "local",
     "logs",
     "follower",
 ];

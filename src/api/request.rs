@@ -1,5 +1,6 @@
 //! An HTTP request as API handlers see it, independent of the parser.
 
+use crate::model::engine::task::LOCAL_VIEW_HEADER;
 use std::io::Read;
 
 use serde::de::DeserializeOwned;
@@ -44,6 +45,11 @@ impl<'a> ApiRequest<'a> {
     #[must_use]
     pub(crate) fn has_cluster_view(&self) -> bool {
         !self.header(CLUSTER_VIEW_HEADER).is_empty() && !self.is_from_skep()
+    }
+
+    /// Whether the client accepts this node's tasks in place of the cluster's state.
+    pub(crate) fn has_local_view(&self) -> bool {
+        !self.header(LOCAL_VIEW_HEADER).is_empty()
     }
 
     /// Whether a manager has sent the request, which then concerns only this node.

@@ -19,7 +19,7 @@ use crate::model::verdict::Verdict;
 pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
 
 /// A task with its verdict. Its state is `pending` if the reported one hides that it does not run.
-/// The error of a lost task names its node.
+/// It is `shutdown` after a stop on its node. The error of a lost task names its node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ObservedTask {
     task: Task,
@@ -45,7 +45,11 @@ impl ObservedTask {
             task.status.err = format!("node {} is down", node.description.hostname);
         }
         let is_stale = task.status.state == TaskState::Running && !verdict.is_up();
-        if is_stale || verdict == Verdict::Lost || (!task.has_ended() && task.status.awaits_data())
+        if verdict == Verdict::Stopped && !task.has_ended() {
+            task.status.state = TaskState::Shutdown;
+        } else if is_stale
+            || verdict == Verdict::Lost
+            || (!task.has_ended() && task.status.awaits_data())
         {
             task.status.state = TaskState::Pending;
         }

@@ -76,6 +76,11 @@ impl Shared {
         *since = leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
+    /// How long this node's manager has known no leader. Zero on a worker.
+    pub(crate) fn leaderless_for(&self) -> Duration {
+        self.leaderless_since.read().map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Records the ports that the proxy rejected in its latest routing table.
     pub(crate) fn observe(&self, event: &ExecutorEvent) {
         if let ExecutorEvent::RoutesApplied { refused, .. } = event {
@@ -110,8 +115,7 @@ impl Handle {
     /// Whether this node is a manager that has had no leader for longer than an election takes.
     #[must_use]
     pub(super) fn lacks_quorum(&self) -> bool {
-        let since = self.shared.leaderless_since.read();
-        since.is_some_and(|since| since.elapsed() >= LEADERLESS_TIMEOUT.as_std())
+        self.shared.leaderless_for() >= LEADERLESS_TIMEOUT.as_std()
     }
 
     /// The containers, volumes and logs of this node.

@@ -163,6 +163,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
     }
     // Their trace instances would outlive the process.
     host.runtime.volumes().drop_indexes(&|_| false);
+    os::cgroup_home::hand_over_children();
     log::info!("stopped; containers and published ports keep running");
     Ok(())
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use super::error::{RequestError, Responder, reply};
 use super::status::{NodeStatus, ProbeTargets, ProxyStatus};
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, Reply, View};
 use crate::logic::restore::ReturningNode;
 use crate::logic::standby;
 use crate::logic::store::Store;
 use crate::logic::volume_moves::io::Progress;
-use crate::logic::worker::Containers;
+use crate::logic::worker::{Containers, LocalCommand};
 use crate::model::cluster::BootstrapOptions;
 use crate::model::node::{Availability, Role};
 use crate::model::security::unlock_key::UnlockKey;
@@ -44,6 +44,7 @@ requests! {
     Command(command: Command) -> Reply;
     LocalTasks() -> Vec<Arc<Task>>;
     Containers() -> Containers;
+    Local(task: TaskId, command: LocalCommand) -> ();
     Status() -> NodeStatus;
     ProxyStatus() -> ProxyStatus;
     ProbeTargets() -> ProbeTargets;

@@ -31,7 +31,7 @@ fn wait_for_starts(node: &Node, directory: &Path, expected: &[&str]) {
 }
 
 #[test]
-fn binds_wait_for_a_mount_point_in_fstab_also_after_a_reboot() {
+fn binds_wait_for_a_mount_point_in_fstab_also_after_a_reboot_or_an_unmount() {
     let mut node = Node::swarm();
     let (disk, fstab) = (node.dir.join("disk"), node.dir.join("fstab"));
     fs::create_dir(&disk).unwrap();
@@ -76,6 +76,22 @@ fn binds_wait_for_a_mount_point_in_fstab_also_after_a_reboot() {
     node.spawn_daemon(&env);
     node.wait_ready();
     assert_eq!(mount_late(&node), before, "the same tasks start again");
+
+    // A new daemon watches the disks of the tasks that it finds running.
+    for restarts_daemon in [false, true] {
+        if restarts_daemon {
+            node.stop_daemon();
+            node.spawn_daemon(&env);
+            node.wait_ready();
+            node.wait("the disk is watched", || {
+                let threads = fs::read_dir(format!("/proc/{}/task", node.daemon_pid())).unwrap();
+                let mut names = threads.flatten().flat_map(|it| fs::read(it.path().join("comm")));
+                names.find(|name| name == b"disk-watch\n")
+            });
+        }
+        umount(&disk).unwrap();
+        assert_eq!(mount_late(&node), before, "the tasks start on the new mount");
+    }
     umount(&disk).unwrap();
 }
 

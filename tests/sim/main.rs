@@ -69,6 +69,10 @@ const TESTS: &[Test] = &[
         let (run, required) = (swarm::run_with_standbys, swarm::standbys::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_standbys", SWARM_SEEDS, run, required)
     }),
+    ("swarm_two_managers", || {
+        use swarm::standbys::alone::{REQUIRED_EVENTS, run};
+        runner::run_seeds_with_events("swarm_two_managers", SWARM_SEEDS, run, REQUIRED_EVENTS)
+    }),
     ("swarm_accidents", || {
         let (run, required) = (swarm::run_with_accidents, swarm::accidents::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_accidents", SWARM_SEEDS, run, required)

@@ -13,6 +13,7 @@ use crate::model::service::{
     Mode, Port, PublishMode, Service, ServiceSpec, UpdateConfig, UpdateStatus,
 };
 use crate::model::task::{Address, TaskState};
+use crate::model::verdict::Verdict;
 
 /// The API version that removed `Networks` from the top of a spec.
 const TOP_NETWORKS_REMOVED: ApiVersion = ApiVersion(44);
@@ -136,9 +137,9 @@ pub(crate) fn status(service: &Service, view: &View) -> json::ServiceStatus {
     let down = view.nodes.iter().filter(|(_, state)| *state == NodeState::Down);
     let down: Vec<_> = down.map(|(node, _)| node.id).collect();
     let running = tasks().filter(|task| {
-        // A task that waits for its data after a reboot has no container, but keeps its state.
+        // A task that waits after a reboot or a stop on its node has no container, but keeps its state.
         task.status.state == TaskState::Running
-            && !task.status.awaits_data()
+            && !matches!(task.status.verdict(false), Verdict::Blocked | Verdict::Stopped)
             && !task.node.is_some_and(|it| down.contains(&it))
     });
     let desired = tasks().filter(|task| task.should_run()).count();

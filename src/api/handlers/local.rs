@@ -6,13 +6,18 @@ use crate::api::Api;
 use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
+use crate::base::collections::BTreeSet;
+use crate::base::id::ServiceId;
 use crate::daemon::engine::Engine;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::SwarmState;
 use crate::logic::manager::io::View;
 use crate::model::engine::task::LocalTasks;
-use crate::model::task::Task;
+use crate::model::node::{Node, NodeState};
+use crate::model::service::{Mode, Service, ServiceSpec};
+use crate::model::task::{Task, TaskState};
 
 /// `GET /skep/tasks`.
 pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
@@ -29,6 +34,58 @@ pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
         hostname: engine.host_info().description.hostname.clone(),
         services: view.tasks.iter().map(service).collect(),
         tasks,
+    }))
+}
+
+/// The cluster, or only what this node's tasks reveal of it if the client asks for that.
+pub(super) fn view_for(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+) -> Result<Arc<View>, RequestError> {
+    if !request.has_local_view() {
+        return engine.view();
+    }
+    let mut view = view(engine)?;
+    view.tasks.retain(|it| it.desired != TaskState::Remove);
+    let description = engine.host_info().description.clone();
+    let (meta, spec, address) = <_>::default();
+    let node = view.node.map(|id| Node { id, meta, spec, description, address, manager: None });
+    view.nodes.extend(node.map(|it| (Arc::new(it), NodeState::Ready)));
+    view.networks = engine.containers()?.networks;
+    let ids = BTreeSet::from_iter(view.tasks.iter().map(|it| it.service));
+    view.services = ids.into_iter().filter_map(|id| service_of(&view.tasks, id)).collect();
+    Ok(Arc::new(view))
+}
+
+/// The service as its newest task shows it.
+fn service_of(tasks: &[Arc<Task>], id: ServiceId) -> Option<Arc<Service>> {
+    let own = || tasks.iter().filter(|it| it.service == id);
+    let task = own().max_by_key(|it| it.spec_version)?;
+    let replicas = BTreeSet::from_iter(own().map(|it| it.slot)).len() as u64;
+    let spec = ServiceSpec {
+        name: task.service_name.clone(),
+        labels: task.service_labels.clone(),
+        task: task.spec.clone(),
+        mode: if task.slot == 0 { Mode::Global } else { Mode::Replicated { replicas } },
+        update: None,
+        rollback: None,
+        endpoint: <_>::default(),
+        as_written: <_>::default(),
+        stopped: false,
+        schedule: None,
+    };
+    let (previous_spec, update_status, job, vips) = <_>::default();
+    let (meta, spec_version, ports) = (task.meta, task.spec_version, task.ports.clone());
+    Some(Arc::new(Service {
+        id,
+        meta,
+        spec,
+        previous_spec,
+        spec_version,
+        ports,
+        update_status,
+        job,
+        vips,
     }))
 }
 

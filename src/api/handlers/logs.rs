@@ -102,7 +102,7 @@ pub(super) fn service_logs(
 
 /// `GET /skep/logs?service=ID,ID`: the merged logs of several services, always in frames.
 pub(super) fn merged_logs(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let view = api.engine.view()?;
+    let view = local::view_for(api.engine.as_ref(), request)?;
     let names = request.query.text("service").split(',');
     let ids = names.map(|name| service::lookup(&view, name).map(|service| service.id));
     let target = LogTarget::Services(ids.collect::<Result<_, _>>()?);
@@ -115,7 +115,8 @@ pub(super) fn task_logs(
     name_or_id: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let tasks = match api.engine.view_if_quorum()? {
+    let view = if request.has_local_view() { None } else { api.engine.view_if_quorum()? };
+    let tasks = match view {
         Some(view) => view.tasks.clone(),
         None => match api.engine.local_tasks()? {
             tasks if task::lookup_in(&tasks, name_or_id).is_ok() => tasks,
@@ -197,6 +198,7 @@ fn stream(api: &Arc<Api>, request: &ApiRequest<'_>, target: LogTarget, options: 
         RAW_STREAM
     };
     let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
+    let is_local = request.has_local_view();
     Reply::Stream {
         content_type,
         headers: Vec::new(),
@@ -211,7 +213,8 @@ fn stream(api: &Arc<Api>, request: &ApiRequest<'_>, target: LogTarget, options: 
                 last_timestamps: BTreeMap::new(),
                 shared: SharedLogs::default(),
                 missing: BTreeMap::new(),
-                warned: false,
+                is_local,
+                warned: is_local,
                 buffer: Vec::new(),
                 out,
             };
@@ -265,6 +268,8 @@ struct LogStream<'a> {
     shared: SharedLogs,
     /// Per-node errors to report at the end of the stream.
     missing: BTreeMap<NodeId, String>,
+    /// The client has asked for the tasks of this node only.
+    is_local: bool,
     /// The client was warned of the current loss of quorum.
     warned: bool,
     buffer: Vec<u8>,
@@ -323,6 +328,7 @@ impl LogStream<'_> {
                 let tasks = vec![Arc::clone(task)];
                 Some(Arc::new(View { node: task.node, tasks, ..View::default() }))
             }
+            _ if self.is_local => None,
             _ => self.engine.view_if_quorum().map_err(failed)?,
         };
         let (view, quorum) = match view {

@@ -28,7 +28,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     let filters = request.query.filters(&FILTERS)?;
     let roles = filters.values("role").iter().map(|role| convert::node::role(role));
     let roles = roles.collect::<Result<Vec<_>, _>>()?;
-    let view = engine.view()?;
+    let view = super::local::view_for(engine, request)?;
     let nodes = view.nodes.iter().filter(|(node, _)| {
         let role = if node.manager.is_some() { Role::Manager } else { Role::Worker };
         filters.prefix("id", &node.id.to_string())

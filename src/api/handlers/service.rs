@@ -26,7 +26,7 @@ const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&FILTERS)?;
     let with_status = request.query.flag("status");
-    let view = engine.view()?;
+    let view = super::local::view_for(engine, request)?;
     let services = view.services.iter().filter(|service| {
         filters.prefix("id", &service.id.to_string())
             && filters.prefix("name", service.spec.name.as_str())

@@ -11,9 +11,10 @@ use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::daemon::engine::Engine;
 use crate::daemon::engine::membership::NodeAddresses;
+use crate::daemon::error::RequestError;
 use crate::daemon::handle::SwarmState;
 use crate::daemon::node_info::HostInfo;
-use crate::logic::manager::io::View;
+use crate::logic::manager::io::{CommandError, View};
 use crate::logic::volume_usage::problems;
 use crate::model::engine::Labels;
 use crate::model::engine::state::Membership;
@@ -111,7 +112,13 @@ pub(super) fn info(engine: &dyn Engine, query: &Query) -> Result<Reply, ApiError
     match engine.swarm() {
         SwarmState::Active { node, manager: true, .. } => {
             info.id = node.to_string();
-            match engine.view() {
+            // The full response waits for a leader, and then explains why there is none.
+            let no_leader = RequestError::Refused(CommandError::NotLeader { leader: None });
+            let view = match query.flag("skipNodeWarnings") {
+                true => engine.view_if_quorum().and_then(|view| view.ok_or(no_leader)),
+                false => engine.view(),
+            };
+            match view {
                 Ok(view) => {
                     info.swarm = swarm(engine, &view);
                     if query.flag("floatingIpHolder") {

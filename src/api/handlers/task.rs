@@ -23,7 +23,7 @@ const FILTERS: [&str; 8] =
 /// `GET /tasks`.
 pub(super) fn list(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&FILTERS)?;
-    let view = shut_down_replaced(api.engine.view()?);
+    let view = shut_down_replaced(super::local::view_for(api.engine.as_ref(), request)?);
     let services = resolve_ids(&filters, "service", |name_or_id| {
         service::lookup(&view, name_or_id).map(|service| service.id)
     })?;

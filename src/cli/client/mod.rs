@@ -36,6 +36,7 @@ use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::engine::ErrorBody;
 use crate::model::engine::reflect::Reflect;
 use crate::model::engine::system::Info;
+use crate::model::engine::task::LOCAL_VIEW_HEADER;
 use crate::model::error_code::{self, ErrorCode};
 
 /// The Engine API version that the client requests.
@@ -59,6 +60,8 @@ pub struct Client {
     registry_auth: Option<String>,
     /// The path prefix that forwards requests to another node; empty for the daemon's own node.
     node_prefix: String,
+    /// Sends [`LOCAL_VIEW_HEADER`].
+    has_local_view: bool,
     leader_wait: Arc<LeaderWait>,
 }
 
@@ -116,6 +119,7 @@ impl Client {
             transport: Transport::parse(host)?,
             registry_auth: None,
             node_prefix: String::new(),
+            has_local_view: false,
             leader_wait: Arc::default(),
         })
     }
@@ -142,6 +146,16 @@ impl Client {
     #[must_use]
     pub(crate) fn on_node(&self, id: &str) -> Self {
         Self { node_prefix: format!("/skep/nodes/{}", encode(id)), ..self.clone() }
+    }
+
+    /// A client that sees only what the daemon's own node runs, and so needs no manager.
+    #[must_use]
+    pub(crate) fn with_local_view(&self) -> Self {
+        Self { has_local_view: true, ..self.clone() }
+    }
+
+    pub(crate) const fn has_local_view(&self) -> bool {
+        self.has_local_view
     }
 
     /// Checks that the daemon responds.
@@ -275,6 +289,9 @@ impl Client {
         let mut head = Request::builder().header("connection", "close");
         if let Some(value) = &self.registry_auth {
             head = head.header("x-registry-auth", value);
+        }
+        if self.has_local_view {
+            head = head.header(LOCAL_VIEW_HEADER, "1");
         }
         exchange(socket, method, target, head, payload)
     }

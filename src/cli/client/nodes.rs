@@ -25,10 +25,10 @@ pub(crate) struct NodeClient {
 /// own node. Prints a warning about nodes that a manager has to leave out.
 pub(crate) fn reachable(client: &Client) -> Result<Vec<NodeClient>, CliError> {
     let Info { name: hostname, swarm, .. } = client.brief_info()?;
-    if !swarm.error.is_empty() {
+    if !swarm.error.is_empty() && !client.has_local_view() {
         error_line("skep: warning: the swarm has no leader, so other nodes are missing")?;
     }
-    if !swarm.control_available || !swarm.error.is_empty() {
+    if !swarm.control_available || !swarm.error.is_empty() || client.has_local_view() {
         return Ok(vec![NodeClient { id: swarm.node_id, hostname, client: client.clone() }]);
     }
     let mut nodes = Vec::new();

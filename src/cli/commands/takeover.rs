@@ -100,14 +100,17 @@ fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
     } else if plan.promotions.is_empty() {
         lines.push("This node is the leader, and no standby is left to promote.".to_owned());
     }
-    for Promotion { data, node_name, time, excluded, .. } in &plan.promotions {
-        let time =
-            (!time.is_empty()).then(|| format!(" It last changed at {}.", age::describe(time)));
-        lines.push(format!(
-            "{} continues from the copy on {node_name}. Writes after its last round are lost.{}",
-            data.join(", "),
-            time.unwrap_or_default()
-        ));
+    for Promotion { data, node_name, time, shutdown_time, excluded, .. } in &plan.promotions {
+        let loss = "Writes after its last round are lost.";
+        let state = match (shutdown_time.as_str(), time.as_str()) {
+            ("", "") => loss.to_owned(),
+            ("", time) => format!("{loss} It last changed at {}.", age::describe(time)),
+            (time, _) => format!(
+                "It is complete: it has all writes up to the shutdown at {}.",
+                age::describe(time)
+            ),
+        };
+        lines.push(format!("{} continues from the copy on {node_name}. {state}", data.join(", ")));
         lines.extend(excluded.iter().map(|it| format!("That copy leaves out {it}.")));
     }
     lines.extend(plan.stranded.iter().map(|it| {

@@ -50,6 +50,7 @@ fn translate(field: &Field<'_>, name: &str) -> Standby {
         max_age: duration("max_age"),
         max_pause: duration("max_pause"),
         history_bytes: field.bytes("history_size").map(i64::unsigned_abs),
+        start_alone_after: duration("start_alone_after"),
     };
     if let Err(reason) = Settings::from(&settings).check() {
         field.error(reason);

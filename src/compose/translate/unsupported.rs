@@ -45,7 +45,7 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
 ];
 
 /// The keys of the `x-skep` mappings, for suggestions.
-const EXTENSIONS: [&str; 19] = [
+const EXTENSIONS: [&str; 20] = [
     "allowed_subnets",
     "kill_switch",
     "schedule",
@@ -57,6 +57,7 @@ const EXTENSIONS: [&str; 19] = [
     "max_age",
     "max_pause",
     "history_size",
+    "start_alone_after",
     "on_unhealthy",
     "on_disconnect",
     "shared_binds",

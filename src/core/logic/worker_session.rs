@@ -409,6 +409,7 @@ mod tests {
                 fence: Fence { epoch: 1, term: 5, index: 1 },
                 single_manager: false,
                 previous_mesh: None,
+                local_stops: <_>::default(),
                 claims: Default::default(),
                 sealed: Default::default(),
             };

@@ -71,6 +71,12 @@ impl Task {
         self.container.unwrap_or(self.id)
     }
 
+    /// Whether it is meant to keep running, in a container that outlives it.
+    #[must_use]
+    pub fn is_lasting_service(&self) -> bool {
+        self.container.is_some() && !self.kind().is_one_off() && self.desired != TaskState::Complete
+    }
+
     /// Whether both tasks belong to one slot.
     #[must_use]
     pub fn shares_slot(&self, other: &Self) -> bool {

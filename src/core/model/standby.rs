@@ -32,6 +32,12 @@ pub(crate) const COMPACT_LOG_LEVEL: u32 = 11;
 /// The feature level from which the store keeps [`Standby::error_kind`].
 pub(crate) const ERROR_KIND_LEVEL: u32 = 12;
 
+/// The feature level that [`Settings::start_alone_after`] needs.
+pub(crate) const START_ALONE_LEVEL: u32 = 12;
+
+/// [`Settings::start_alone_after`] of a project's new standbys. It outlasts the boot of a router.
+pub(crate) const PROJECT_START_ALONE_AFTER: Span = Span::from_secs(300);
+
 /// The highest [`Settings::max_pause`]. A higher one is refused.
 pub const PAUSE_SECS_MAX: u64 = 20;
 
@@ -95,6 +101,16 @@ crate::named_enum! {
         /// A file that was not modified differs between the two nodes.
         ContentMismatch = "content-mismatch",
         Cancelled = "cancelled",
+        /// The holder's disk is older than the copy, as after a card image was restored.
+        OlderSource = "older-source",
+    }
+}
+
+impl FailureKind {
+    /// Whether only the user can decide which node's files are right.
+    #[must_use]
+    pub const fn needs_choice(self) -> bool {
+        matches!(self, Self::ContentMismatch | Self::OlderSource)
     }
 }
 
@@ -151,6 +167,9 @@ pub struct Settings {
     pub max_age: Option<Span>,
     pub max_pause: Span,
     pub history_bytes: u64,
+    /// How long a holder that is one of two managers waits for the other after its start.
+    #[serde(with = "Since::<12>")]
+    pub start_alone_after: Option<Span>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -361,7 +380,14 @@ pub fn explain_detached(name: &str, node: &str) -> String {
 impl Default for Settings {
     fn default() -> Self {
         let (interval, max_pause) = (Span::from_secs(60), DEFAULT_PAUSE_MAX);
-        Self { interval, failover_after: None, max_age: None, max_pause, history_bytes: 1 << 30 }
+        Self {
+            interval,
+            failover_after: None,
+            max_age: None,
+            max_pause,
+            history_bytes: 1 << 30,
+            start_alone_after: None,
+        }
     }
 }
 
@@ -392,6 +418,12 @@ impl Settings {
                 seconds(10),
                 week,
                 "the failover delay must be between 10s and 168h",
+            ),
+            (
+                self.start_alone_after,
+                seconds(10),
+                week,
+                "the wait for the other manager must be between 10s and 168h",
             ),
             (
                 Some(self.max_pause),

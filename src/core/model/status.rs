@@ -23,6 +23,7 @@ pub const CANCELLED: &str = "it was cancelled";
 const HELD: &str = "held after a restore: ";
 const AWAITS_IMAGE: &str = "pulling the image";
 const AWAITS_DATA: &str = "waiting for its data";
+const STOPPED_LOCALLY: &str = "stopped on its node";
 const UNHEALTHY: &str = "unhealthy";
 const UNFIT: &str = "assigned node no longer meets constraints";
 
@@ -104,6 +105,8 @@ pub enum Wait {
         name: String,
         mismatch: Mismatch,
     },
+    /// The end of a stop that a user has made on the node.
+    LocalStart,
 }
 
 impl Wait {
@@ -113,11 +116,14 @@ impl Wait {
         match self {
             Self::Image => AWAITS_IMAGE,
             Self::Data { .. } => AWAITS_DATA,
+            Self::LocalStart => STOPPED_LOCALLY,
         }
     }
 
     fn decode(message: &str, err: &str) -> Option<Self> {
-        if message != AWAITS_DATA {
+        if message == STOPPED_LOCALLY {
+            return Some(Self::LocalStart);
+        } else if message != AWAITS_DATA {
             // The API appends the progress of the pull.
             return message.starts_with(AWAITS_IMAGE).then_some(Self::Image);
         }
@@ -163,6 +169,12 @@ impl TaskStatus {
     #[must_use]
     pub fn awaits_data(&self) -> bool {
         self.message == AWAITS_DATA
+    }
+
+    /// Whether a user has stopped the container on its node. The task has not ended.
+    #[must_use]
+    pub fn is_stopped_locally(&self) -> bool {
+        self.message == STOPPED_LOCALLY
     }
 
     /// Whether the task keeps running although its health check fails. `err` has the cause.

@@ -23,7 +23,7 @@ pub enum Verdict {
     Unhealthy,
     /// Its program has exited with status 0.
     Completed,
-    /// A user or a manager has ended it.
+    /// A user or a manager has ended it, or a user has stopped it on its node.
     Stopped,
     /// Its program has failed, or could not be started.
     Failed,
@@ -56,6 +56,7 @@ impl TaskStatus {
             TaskState::Complete => Verdict::Completed,
             TaskState::Failed | TaskState::Rejected => Verdict::Failed,
             state if state.is_terminal() => Verdict::Stopped,
+            _ if self.is_stopped_locally() => Verdict::Stopped,
             _ if is_node_down => Verdict::Lost,
             _ if self.awaits_data() => Verdict::Blocked,
             TaskState::Starting => Verdict::Starting,

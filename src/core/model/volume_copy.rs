@@ -148,8 +148,9 @@ impl Mismatch {
                  If it had driver options, 'skep volume create' it with them instead"
             ),
             Self::Unconfirmed => format!(
-                "{name:?} has a standby that may have taken over, so {node} waits for a leader, or \
-                 as the only manager for up to a minute. If the other managers are lost, run 'skep \
+                "{name:?} has a standby that may have taken over, so {node} waits for a leader. \
+                 The only manager waits up to a minute, and one of two for the standby's \
+                 --start-alone-after, if it has one. If the other managers are lost, run 'skep \
                  takeover' there"
             ),
             Self::Outdated => format!(

@@ -19,7 +19,7 @@ use crate::daemon::requests::Request;
 use crate::host::runtime::container_fs::{ContainerFs, ReadOnly};
 use crate::host::runtime::{self, ContainerInputs, ImageView, Runtime};
 use crate::host::usage::ContainerReader;
-use crate::logic::worker::Containers;
+use crate::logic::worker::{Containers, LocalCommand};
 use crate::model::engine::stats::Stats;
 use crate::model::engine::usage::ContainerUsage;
 use crate::model::host_error::HostError;
@@ -39,6 +39,9 @@ pub trait LocalContainers {
 
     /// This node's containers. Needs no manager.
     fn containers(&self) -> Result<Containers, RequestError>;
+
+    /// Stops, starts or restarts a Compose container without a manager. The caller signals it.
+    fn command_locally(&self, task: &Task, command: LocalCommand) -> Result<(), RequestError>;
 
     /// The details of a local task's container.
     fn container_details(&self, task: &Task) -> ContainerDetails;
@@ -63,6 +66,15 @@ impl LocalContainers for Handle {
             return Ok(Containers::default());
         }
         self.send_request(|reply_tx| Request::Containers { reply_tx })
+    }
+
+    fn command_locally(&self, task: &Task, command: LocalCommand) -> Result<(), RequestError> {
+        if self.swarm() == SwarmState::Locked {
+            return Err(RequestError::Locked);
+        }
+        let stop = (command == LocalCommand::Stop).then_some(task.spec.force_update);
+        self.runtime().set_local_stop(task.container_id(), stop).map_err(RequestError::host)?;
+        self.send_request(|reply_tx| Request::Local { task: task.id, command, reply_tx })
     }
 
     fn container_details(&self, task: &Task) -> ContainerDetails {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::containers::LocalContainers;
 use super::diagnosis::Diagnosis;
 use super::images::Images;
 use super::upgrade::Upgrader;
@@ -21,7 +22,8 @@ use crate::host::{floating_ip, usage};
 use crate::logic::image_gc;
 use crate::logic::worker::io::RefusedPort;
 use crate::model::engine::diagnosis::{
-    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning,
+    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_PORT,
+    KIND_STALLED, Warning,
 };
 use crate::model::engine::usage::Usage;
 use crate::model::protocol::control::DataplaneStats;
@@ -29,6 +31,9 @@ use crate::model::protocol::route::ListenKey;
 
 /// Timeout for each source of metrics. Together they stay below Prometheus's default of 10 s.
 const METRICS_TIMEOUT_SECS: u64 = 2;
+
+/// A container that stays paused for longer is reported.
+const PAUSE_MINUTES_MAX: u64 = 5;
 
 /// This node, whether or not it is in a swarm.
 pub trait LocalNode {
@@ -68,6 +73,27 @@ pub trait LocalNode {
     /// The host's resource usage, without containers.
     fn usage(&self) -> Usage {
         usage::node::usage(self.host_info().data_root.as_ref())
+    }
+}
+
+impl Handle {
+    /// Describes the containers that stay paused, and the pulls that hang.
+    fn stalls(&self) -> Vec<String> {
+        let paused = self.runtime().paused_for(Duration::from_secs(PAUSE_MINUTES_MAX * 60));
+        let tasks = if paused.is_empty() { Ok(Vec::new()) } else { self.local_tasks() };
+        let paused = tasks.into_iter().flatten().filter(|it| paused.contains(&it.id)).map(|task| {
+            format!(
+                "container {0} has been paused for over {PAUSE_MINUTES_MAX} minutes: resume it with \
+                 'skep unpause {0}', or stop it",
+                task.display_name()
+            )
+        });
+        let pulls = self.shared.host.images.stalled_pulls().into_iter().map(|image| {
+            format!(
+                "the pull of {image} makes no progress: check this node's network and the registry"
+            )
+        });
+        paused.chain(pulls).collect()
     }
 }
 
@@ -113,7 +139,15 @@ impl LocalNode for Handle {
             );
             Warning { service, ..Warning::new(KIND_KILL_SWITCH, text) }
         });
-        network.chain(ports).chain(blocked).chain(other).chain(disk).chain(memory).collect()
+        let stalled = self.stalls().into_iter().map(|text| Warning::new(KIND_STALLED, text));
+        network
+            .chain(ports)
+            .chain(blocked)
+            .chain(stalled)
+            .chain(other)
+            .chain(disk)
+            .chain(memory)
+            .collect()
     }
 
     fn diagnosis(&self) -> Option<Diagnosis<'_>> {

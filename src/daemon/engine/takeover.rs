@@ -59,8 +59,10 @@ impl Backups<'_> {
             }
         };
         for promotion in plan.promotions.iter_mut().filter(|it| it.node_id == local.to_string()) {
-            let points =
-                promotion.data.iter().flat_map(|it| self.0.runtime().volumes().restore_points(it));
+            let volumes = self.0.runtime().volumes();
+            let shutdown = promotion.data.iter().find_map(|it| volumes.holder_shutdown(it));
+            promotion.shutdown_time = shutdown.map(|it| it.to_string()).unwrap_or_default();
+            let points = promotion.data.iter().flat_map(|it| volumes.restore_points(it));
             promotion.time = points.last().map(|it| it.time.to_string()).unwrap_or_default();
         }
         Ok(plan)

@@ -35,12 +35,15 @@ impl EventLoop {
         self.executor.close();
         let (host, events) = (Arc::clone(&self.host), self.shared.events.clone());
         let (rpc, node) = (self.rpc.client(), self.identity.node);
+        let leaderless = self.shared.leaderless_for();
         let run = move || {
             let deadline = Instant::now() + STOP_TIMEOUT;
-            smol::block_on(host.stop_containers(Some(&data), deadline));
-            match rpc.run_last_rounds(node, deadline + ROUNDS_TIMEOUT) {
+            if smol::block_on(host.stop_containers(Some(&data), deadline)) {
+                host.runtime.volumes().mark_writers_stopped();
+            }
+            match rpc.run_last_rounds(node, leaderless, deadline + ROUNDS_TIMEOUT) {
                 Ok(()) => log::info!("the standbys have the last writes to {data:?}"),
-                Err(error) => log::warn!("a standby may lack the last writes to {data:?}: {error}"),
+                Err(error) => log::warn!("a standby may lack the last writes: {error}"),
             }
             log_unsent!(
                 debug,

@@ -24,6 +24,7 @@ use crate::logic::node::quorum::LeaveRefusal;
 use crate::logic::restore::{LocalState, ReturningNode};
 use crate::logic::security::trust::{StoredTrust, TrustRecord};
 use crate::logic::store::Store;
+use crate::logic::worker::{self, queue};
 use crate::logic::worker_session::ShutdownReason;
 use crate::model::address::{RPC_PORT, port_of};
 
@@ -43,7 +44,7 @@ impl LeaderState {
 
 impl EventLoop {
     pub(super) fn handle_request(&mut self, request: Request) {
-        let (worker, own) = (self.node.worker(), self.node.manager().map(Manager::store));
+        let (local, own) = (self.node.worker(), self.node.manager().map(Manager::store));
         self.leader_state.take_if(|state| own.is_none_or(|own| !state.is_ahead_of(own)));
         let (store, trust) = match &self.leader_state {
             Some(state) => (Ok(&state.store), state.trust.as_ref()),
@@ -51,18 +52,22 @@ impl EventLoop {
         };
         match request {
             Request::Command { command, reply_tx } => self.submit(Ok(Some(command)), reply_tx),
-            Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(worker.tasks())),
-            Request::Containers { reply_tx } => reply(&reply_tx, Ok(worker.containers())),
+            Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(local.tasks())),
+            Request::Containers { reply_tx } => reply(&reply_tx, Ok(local.containers())),
+            Request::Local { task, command, reply_tx } => {
+                self.step(Input::Worker(queue::Input::Worker(worker::io::Input::Local {
+                    task,
+                    command,
+                })));
+                reply(&reply_tx, Ok(()));
+            }
             Request::Status { reply_tx } => {
                 let states = self.node.session().node_states();
                 let manager = self.node.manager().map(|it| ManagerStatus::new(it, states));
                 let has_session = self.node.is_leader() || self.node.session().leader().is_some();
-                reply(
-                    &reply_tx,
-                    Ok(NodeStatus { has_session, ..NodeStatus::new(worker, manager) }),
-                );
+                reply(&reply_tx, Ok(NodeStatus { has_session, ..NodeStatus::new(local, manager) }));
             }
-            Request::ProxyStatus { reply_tx } => reply(&reply_tx, Ok(ProxyStatus::new(worker))),
+            Request::ProxyStatus { reply_tx } => reply(&reply_tx, Ok(ProxyStatus::new(local))),
             Request::ProbeTargets { reply_tx } => reply(&reply_tx, Ok(self.probe_targets())),
             Request::StandbyStatus { reply_tx } => {
                 reply(&reply_tx, Ok(self.node.standbys().status(self.host.clock.mono())))

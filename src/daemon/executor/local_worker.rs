@@ -21,7 +21,7 @@ use crate::daemon::storage::records;
 use crate::host::net::address;
 use crate::host::os::clock::{self, Clock};
 use crate::logic::worker::Worker;
-use crate::logic::worker::io::{Config, Input, Output};
+use crate::logic::worker::io::{Config, Input, Output, RecoveredContainer};
 use crate::logic::worker::queue::{self, WorkerQueue};
 use crate::model::protocol::control::Identity;
 use crate::model::task::Task;
@@ -68,6 +68,9 @@ impl LocalWorker {
             Ok(removed) => removed.iter().for_each(|what| log::info!("removed leftover {what}")),
             Err(err) => log_chain!(warn, err, "cannot remove leftovers"),
         }
+        let running =
+            tasks.iter().filter(|it| matches!(it.container, RecoveredContainer::Running { .. }));
+        let running = Vec::from_iter(running.map(|it| it.task.id));
         let mesh_cache = host.mesh_cache();
         let virtual_ips = VirtualIps::load(&host.data, host.state_writer.clone());
         let persisted = || {
@@ -91,6 +94,7 @@ impl LocalWorker {
             previous_mesh,
             sealed: host.sealed.load(),
             claims,
+            local_stops: host.runtime.local_stops(),
         };
         let mut queue = WorkerQueue::new(Worker::new(config, now), !unrecorded.is_empty());
         queue.push(Input::Interfaces(address::interface_addresses()));
@@ -112,6 +116,7 @@ impl LocalWorker {
             event_log: Arc::clone(&host.event_log),
             is_closed: false,
         };
+        executor.actions.find_disks(running);
         Ok(Self { queue, executor })
     }
 
@@ -146,6 +151,11 @@ impl Executor {
                 self.actions.pull_finished(&image, &pulled)
             }
             ExecutorEvent::Mounted { point } => self.actions.mounted(&point),
+            ExecutorEvent::UsesDisks { task, disks } => {
+                self.actions.watch_disks(task, disks);
+                Vec::new()
+            }
+            ExecutorEvent::DiskLost(disk) => self.actions.disk_watches.lost(&disk),
             ExecutorEvent::ProbeFinished { task, result } => {
                 self.actions.probe_finished();
                 vec![Input::ProbeFinished { task, result }]

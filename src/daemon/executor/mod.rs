@@ -1,6 +1,7 @@
 //! Performs the worker's actions on this host: containers, health checks, exec and logs.
 
 pub(super) mod actions;
+mod disk_watches;
 pub mod execs;
 mod health;
 mod host_settings;
@@ -21,6 +22,7 @@ use self::actions::Work;
 use self::lanes::MissingImage;
 use crate::base::id::TaskId;
 use crate::host::images::Lease;
+use crate::host::os::mount_table::Mounted;
 use crate::logic::worker::io::{Exit, Outcome, ProbeResult, RecoveredTask, RefusedPort};
 
 /// A result from one of the executor's threads.
@@ -45,6 +47,12 @@ pub(crate) enum ExecutorEvent {
     Mounted {
         point: String,
     },
+    /// A running task has files on these disks.
+    UsesDisks {
+        task: TaskId,
+        disks: Vec<Mounted>,
+    },
+    DiskLost(Mounted),
     /// A health check probe finished.
     ProbeFinished {
         task: TaskId,

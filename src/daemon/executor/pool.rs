@@ -13,10 +13,12 @@ use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::TaskId;
 use crate::base::time::Time;
 use crate::daemon::executor::actions::{ActionResult, ActionRunner, Work};
+use crate::daemon::executor::disk_watches::{self, DiskWatches};
 use crate::daemon::executor::lanes::{Job, LaneKind, Lanes, MissingImage};
 use crate::daemon::executor::mount_waits::MountWaits;
 use crate::daemon::sink::Sink;
 use crate::host::images::Lease;
+use crate::host::os::mount_table::Mounted;
 use crate::logic::manager::io::{Assignments, Fence};
 use crate::logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe};
 use crate::model::protocol::delivery::Contents;
@@ -34,6 +36,7 @@ pub(crate) struct ActionPool {
     /// Running pulls. Setting the flag cancels a pull that no task needs any more.
     pulls: BTreeMap<MissingImage, Arc<AtomicBool>>,
     mount_waits: MountWaits,
+    pub(super) disk_watches: DiskWatches,
     running_probes: usize,
     /// Queued probes, at most one per task.
     probes: VecDeque<(TaskId, Probe)>,
@@ -54,6 +57,7 @@ impl ActionPool {
             lanes: Lanes::new(),
             pulls: BTreeMap::new(),
             mount_waits: MountWaits::default(),
+            disk_watches: DiskWatches::default(),
             running_probes: 0,
             probes: VecDeque::new(),
             unrecorded,
@@ -187,7 +191,25 @@ impl ActionPool {
     pub(crate) fn action_finished(&mut self, task: TaskId, outcome: Outcome) -> Outcome {
         self.lanes.action_finished(task);
         self.dispatch();
+        match outcome {
+            Outcome::Started { .. } => self.find_disks(vec![task]),
+            Outcome::Cleaned | Outcome::Removed => self.disk_watches.remove(task),
+            _ => {}
+        }
         self.mount_waits.update(task, outcome, &self.events)
+    }
+
+    /// Looks up the disks of running tasks in the background, for [`Self::watch_disks`].
+    pub(crate) fn find_disks(&self, tasks: Vec<TaskId>) {
+        let (runtime, events) = (Arc::clone(&self.steps.runtime), self.events.clone());
+        smol::unblock(move || {
+            tasks.into_iter().for_each(|it| disk_watches::find(&runtime, it, &events))
+        })
+        .detach();
+    }
+
+    pub(crate) fn watch_disks(&mut self, task: TaskId, disks: Vec<Mounted>) {
+        self.disk_watches.add(task, disks, &self.events);
     }
 
     /// A file system was mounted: returns the inputs that wake the tasks that wait for it.

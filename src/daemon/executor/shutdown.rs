@@ -36,22 +36,25 @@ struct StopProgress {
 impl Host {
     /// Stops the writers of `data`, or else all containers. Kills those that exceed their grace
     /// period, and gives up at `deadline`.
-    pub(crate) async fn stop_containers(&self, data: Option<&[String]>, deadline: Instant) {
+    /// Returns whether all have exited.
+    pub(crate) async fn stop_containers(&self, data: Option<&[String]>, deadline: Instant) -> bool {
         let exits = self.runtime.events();
         let mut progress: BTreeMap<TaskId, StopProgress> = BTreeMap::new();
         loop {
             let running = match self.running_containers(data) {
                 Ok(found) => found,
                 Err(err) => {
-                    return log_chain!(error, err, "cannot list the running containers");
+                    log_chain!(error, err, "cannot list the running containers");
+                    return false;
                 }
             };
             let now = Instant::now();
             if running.is_empty() {
-                return;
+                return true;
             }
             if now >= deadline {
-                return log::error!("{} containers did not exit", running.len());
+                log::error!("{} containers did not exit", running.len());
+                return false;
             }
             for task in running {
                 if let Some(stopping) = progress.get_mut(&task) {

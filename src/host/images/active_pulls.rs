@@ -1,5 +1,7 @@
 //! The progress of the pulls that this node runs for tasks. It exists only in memory.
 
+use std::time::{Duration, Instant};
+
 use super::store::ImageStore;
 use crate::base::collections::BTreeMap;
 use crate::model::engine::task::PullStatus;
@@ -8,6 +10,9 @@ use crate::model::image::report::PullEvent;
 /// The running pulls, by the image name in the task's spec. The executor runs one pull per name.
 pub(super) type ActivePulls = BTreeMap<String, PullState>;
 
+/// A pull that has neither downloaded nor extracted a byte for this long is reported.
+const STALL_TIME: Duration = Duration::from_secs(120);
+
 /// The sum of one pull's events.
 #[derive(Debug, Default)]
 pub(super) struct PullState {
@@ -15,6 +20,8 @@ pub(super) struct PullState {
     layers: BTreeMap<String, Layer>,
     /// The latest status of a download, or a later status of the whole pull.
     phase: String,
+    /// When the bytes last grew, and their sum. A retry begins below that.
+    progress: Option<(Instant, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,7 +40,14 @@ pub(crate) struct PullTracker<'a> {
 
 impl ImageStore {
     pub(crate) fn track_pull<'a>(&'a self, image: &'a str) -> PullTracker<'a> {
+        self.inner.active_pulls.lock().entry(image.to_owned()).or_default().watch(Instant::now());
         PullTracker { store: self, image }
+    }
+
+    /// The images of the tracked pulls that hang.
+    pub(crate) fn stalled_pulls(&self) -> Vec<String> {
+        let (pulls, now) = (self.inner.active_pulls.lock(), Instant::now());
+        pulls.iter().filter(|it| it.1.is_stalled(now)).map(|it| it.0.clone()).collect()
     }
 
     /// The progress of the tracked pulls that have reported any, by image name.
@@ -46,7 +60,10 @@ impl ImageStore {
 
 impl PullTracker<'_> {
     pub(crate) fn record(&self, event: PullEvent) {
-        self.store.inner.active_pulls.lock().entry(self.image.to_owned()).or_default().apply(event);
+        let mut pulls = self.store.inner.active_pulls.lock();
+        let state = pulls.entry(self.image.to_owned()).or_default();
+        state.apply(event);
+        state.watch(Instant::now());
     }
 }
 
@@ -88,6 +105,18 @@ impl PullState {
         }
     }
 
+    fn watch(&mut self, now: Instant) {
+        let counts = self.layers.values().flat_map(|it| [it.downloaded, it.extracted]);
+        let bytes = counts.fold(0, u64::saturating_add);
+        if self.progress.is_none_or(|(_, before)| bytes > before) {
+            self.progress = Some((now, bytes));
+        }
+    }
+
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.progress.is_some_and(|(since, _)| now >= since + STALL_TIME)
+    }
+
     fn status(&self) -> PullStatus {
         let sum =
             |field: fn(&Layer) -> u64| self.layers.values().map(field).fold(0, u64::saturating_add);
@@ -107,6 +136,21 @@ impl PullState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pull_stalls_unless_its_bytes_grow() {
+        let (mut state, start) = (PullState::default(), Instant::now());
+        // Each row continues the previous one.
+        for (secs, downloaded, is_stalled) in
+            [(0, 0, false), (119, 0, false), (120, 0, true), (130, 50, false), (250, 20, true)]
+        {
+            let (id, now) = (Some("a".to_owned()), start + Duration::from_secs(secs));
+            let status = "Downloading".to_owned();
+            state.apply(PullEvent { id, status, progress: Some((downloaded, 100)) });
+            state.watch(now);
+            assert_eq!(state.is_stalled(now), is_stalled, "after {secs} s");
+        }
+    }
 
     #[test]
     fn events_add_up_to_one_status() {

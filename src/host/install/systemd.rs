@@ -142,6 +142,33 @@ pub(crate) fn update_units(data_root: &Path) -> Result<(), SystemdError> {
 }
 
 /// Appends the checksum line to a unit.
+/// Makes a shutdown stop this daemon and its containers before it unmounts `point`. systemd orders
+/// nothing against a mount with `nofail`. A transient unit does that, because a dependency in the
+/// daemon's own unit would also delay its start while the disk is missing.
+pub(crate) fn stop_before_unmounting(point: &Path) -> Result<(), SystemdError> {
+    let Some(daemon) = unit_of(std::process::id()).filter(|_| is_booted()) else { return Ok(()) };
+    let path = point.to_string_lossy();
+    let checksum = crc32fast::hash(format!("{daemon} {path}").as_bytes());
+    let unit = format!("skep-disk-{checksum:08x}.service");
+    if property(&unit, "ActiveState")? == "active" {
+        return Ok(());
+    }
+    let quoted = path.replace('\\', "\\\\").replace('"', "\\\"");
+    let args = [
+        format!("--unit={unit}"),
+        format!("--description=Use of {path} by skep"),
+        format!("--property=RequiresMountsFor=\"{quoted}\""),
+        format!("--property=Before={daemon} skep-tasks.service"),
+    ];
+    let flags = ["--quiet", "--collect", "--remain-after-exit", "true"];
+    let output = run("systemd-run", &Vec::from_iter(args.iter().map(String::as_str).chain(flags)))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Err(SystemdError::Refused { operation: "start", unit, message })
+}
+
 fn with_checksum(text: &str) -> String {
     format!("{text}{CHECKSUM_PREFIX}{:08x}\n", crc32fast::hash(text.as_bytes()))
 }

@@ -5,11 +5,15 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout};
+use nix::sys::socket::{
+    AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket,
+};
 
 use crate::base::io_error::if_exists;
 use crate::host::os::poll;
@@ -43,15 +47,104 @@ fn find_type(path: &Path, table: &[u8]) -> PathBuf {
     found.max_by_key(|(point, _)| point.parent().is_some()).unwrap_or_default().1
 }
 
-/// The mount point in fstab that `path` is at or below, if it is not mounted yet.
+/// A mounted file system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Mounted {
+    pub(crate) point: PathBuf,
+    /// `MAJOR:MINOR`.
+    device: PathBuf,
+    /// It mounts the real file system on demand.
+    is_automount: bool,
+}
+
+impl Mounted {
+    /// Whether its disk was unplugged. The mount stays while anything uses it.
+    fn is_dead(&self) -> bool {
+        let devices = Path::new("/sys/dev/block");
+        !self.device.as_os_str().as_bytes().starts_with(b"0:")
+            && devices.exists()
+            && !devices.join(&self.device).exists()
+    }
+
+    /// Whether the mount point no longer leads to this file system.
+    fn is_lost(&self, table: &[Self]) -> bool {
+        let mut here = table.iter().filter(|it| it.point == self.point);
+        self.is_dead() || !here.any(|it| it.device == self.device || it.is_automount)
+    }
+}
+
+fn table() -> io::Result<Vec<Mounted>> {
+    Ok(parse(&fs::read(MOUNTINFO)?))
+}
+
+fn parse(mountinfo: &[u8]) -> Vec<Mounted> {
+    let mount = |line: &[u8]| {
+        let is_automount = line.windows(10).any(|it| it == b" - autofs ");
+        Some(Mounted {
+            point: column(line, 4).pop()?,
+            device: column(line, 2).pop()?,
+            is_automount,
+        })
+    };
+    mountinfo.split(|byte| *byte == b'\n').filter_map(mount).collect()
+}
+
+fn listed_in_fstab() -> io::Result<Vec<PathBuf>> {
+    // mount(8) reads the same variable.
+    let fstab = std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into());
+    Ok(column(&if_exists(fs::read(fstab))?.unwrap_or_default(), 1))
+}
+
+/// The mount points without those of unplugged disks. Only `is_relevant` ones are checked for that.
+fn usable(table: Vec<Mounted>, is_relevant: &dyn Fn(&PathBuf) -> bool) -> Vec<PathBuf> {
+    table
+        .into_iter()
+        .filter(|it| !is_relevant(&it.point) || !it.is_dead())
+        .map(|it| it.point)
+        .collect()
+}
+
+/// The mount point in fstab that `path` is at or below, if it is not mounted or its disk is gone.
 ///
 /// # Errors
 /// When a table cannot be read.
 pub(crate) fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
-    // mount(8) reads the same variable.
-    let fstab = std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into());
-    let Some(fstab) = if_exists(fs::read(fstab))? else { return Ok(None) };
-    Ok(find_missing(path, &column(&fstab, 1), &mounted()?))
+    let listed = listed_in_fstab()?;
+    if listed.is_empty() {
+        return Ok(None);
+    }
+    Ok(find_missing(path, &listed, &usable(table()?, &|point| listed.contains(point))))
+}
+
+/// Whether the disk of the mount at `point` was unplugged.
+///
+/// # Errors
+/// When the kernel's table cannot be read.
+pub(crate) fn is_dead(point: &Path) -> io::Result<bool> {
+    Ok(table()?.iter().any(|it| it.point == point && it.is_dead()))
+}
+
+/// The file systems in fstab, apart from the root, that have these paths.
+///
+/// # Errors
+/// When a table cannot be read.
+pub(crate) fn listed_mounts_of(paths: &[PathBuf]) -> io::Result<Vec<Mounted>> {
+    let (listed, table) = (listed_in_fstab()?, table()?);
+    Ok(paths.iter().filter_map(|path| find_listed(&resolve(path), &listed, &table)).collect())
+}
+
+/// A volume with `o=bind` has its own mount, so only its device leads to the entry in fstab.
+fn find_listed(path: &Path, listed: &[PathBuf], table: &[Mounted]) -> Option<Mounted> {
+    let newest = |path: &Path| {
+        let above = table.iter().filter(|it| path.starts_with(&it.point));
+        above.max_by_key(|it| it.point.parent().is_some())
+    };
+    let own = newest(path)
+        .filter(|it| newest(Path::new("/")).is_none_or(|root| root.device != it.device))?;
+    std::iter::once(own)
+        .chain(table)
+        .find(|it| it.device == own.device && listed.contains(&it.point))
+        .cloned()
 }
 
 /// Blocks until `point` is mounted. Also returns if `should_wait` is false after a change of the
@@ -61,9 +154,36 @@ pub(crate) fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
 /// When the kernel's table cannot be read or watched.
 pub(crate) fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Result<()> {
     // The kernel reports every change since the file was opened.
-    let table = File::open(MOUNTINFO)?;
-    while should_wait() && !mounted()?.iter().any(|it| it == point) {
-        poll::wait(&mut [PollFd::new(table.as_fd(), PollFlags::POLLPRI)], PollTimeout::NONE)?;
+    let changes = File::open(MOUNTINFO)?;
+    while should_wait() && !usable(table()?, &|it| it == point).iter().any(|it| it == point) {
+        poll::wait(&mut [PollFd::new(changes.as_fd(), PollFlags::POLLPRI)], PollTimeout::NONE)?;
+    }
+    Ok(())
+}
+
+/// Blocks until the file system is unmounted or its disk is unplugged. Also returns if `should_wait`
+/// is false after a change of the mounts or the devices.
+///
+/// # Errors
+/// When the kernel's table or its device events cannot be read.
+pub(crate) fn wait_for_loss(mount: &Mounted, should_wait: impl Fn() -> bool) -> io::Result<()> {
+    let (changes, flags) =
+        (File::open(MOUNTINFO)?, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK);
+    let devices = socket(
+        AddressFamily::Netlink,
+        SockType::Datagram,
+        flags,
+        SockProtocol::NetlinkKObjectUEvent,
+    )?;
+    bind(devices.as_raw_fd(), &NetlinkAddr::new(0, 1))?;
+    while should_wait() && !mount.is_lost(&table()?) {
+        let mut sources = [
+            PollFd::new(changes.as_fd(), PollFlags::POLLPRI),
+            PollFd::new(devices.as_fd(), PollFlags::POLLIN),
+        ];
+        poll::wait(&mut sources, PollTimeout::NONE)?;
+        // The content of an event does not matter, and neither does an overflow.
+        while matches!(nix::unistd::read(&devices, &mut [0]), Ok(_) | Err(Errno::ENOBUFS)) {}
     }
     Ok(())
 }
@@ -133,6 +253,35 @@ mod tests {
         let table = b"a /mnt/my\\040nas autofs rw\nb /mnt/my\\040nas nfs4 rw\nc / ext4 rw\n";
         assert_eq!(find_type(Path::new("/mnt/my nas/new"), table), Path::new("nfs4"));
         assert_eq!(find_type(Path::new("/mnt/my nas2"), table), Path::new("ext4"));
+    }
+
+    #[test]
+    fn a_path_belongs_to_the_entry_in_fstab_with_its_device() {
+        let table = parse(
+            b"1 0 0:1 / / rw - ext4 a rw\n2 1 0:2 / /ssd rw - ext4 b rw\n3 1 0:2 /db /run/db rw - ext4 b rw\n\
+              4 1 0:3 / /media rw - vfat c rw\n5 1 0:1 /x /alias rw - ext4 a rw\n6 1 0:4 / /nas rw - autofs d rw\n",
+        );
+        let listed = ["/", "/ssd", "/alias", "/nas"].map(PathBuf::from);
+        for (path, expected) in [
+            ("/ssd/x", "/ssd"),
+            ("/run/db", "/ssd"),
+            ("/media/x", ""),
+            ("/alias", ""),
+            ("/home", ""),
+        ] {
+            let found = find_listed(Path::new(path), &listed, &table);
+            assert_eq!(found.map(|it| it.point).unwrap_or_default(), Path::new(expected), "{path}");
+        }
+        // An automount that has expired returns at the next access.
+        for (point, device, is_lost) in [
+            ("/ssd", "0:2", false),
+            ("/ssd", "0:9", true),
+            ("/usb", "0:2", true),
+            ("/nas", "0:9", false),
+        ] {
+            let mount = Mounted { point: point.into(), device: device.into(), is_automount: false };
+            assert_eq!(mount.is_lost(&table), is_lost, "{point} on {device}");
+        }
     }
 
     #[test]

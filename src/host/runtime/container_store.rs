@@ -12,11 +12,18 @@ use std::path::{Path, PathBuf};
 use super::Runtime;
 use super::error::{IoContext, RuntimeError};
 use super::overlay::create_dir;
+use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::base::time::Wall;
+use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::os::tree::remove_tree;
+use crate::model::encoding::wire::Kind;
 
 const LINK: &str = "container";
+
+/// Exists after a local stop, and has the `ForceUpdate` of the stopped task.
+const STOPPED: &str = "stopped";
+const STOPPED_VERSION: u16 = 1;
 
 /// The directories that a container's tasks share, with their modes.
 const SHARED: [(&str, u32); 3] = [("upper", 0o755), ("work", 0o700), ("log", 0o700)];
@@ -74,6 +81,33 @@ impl Runtime {
     pub(crate) fn container_created(&self, id: TaskId) -> Option<Wall> {
         let modified = self.container_dir(id).metadata().ok()?.modified().ok()?;
         modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros().try_into().ok().map(Wall)
+    }
+
+    /// Persists that a user has stopped the container on this node, or with `None` has started it.
+    pub(crate) fn set_local_stop(
+        &self,
+        id: TaskId,
+        force_update: Option<u64>,
+    ) -> Result<(), StateFileError> {
+        let path = self.container_dir(id).join(STOPPED);
+        match force_update {
+            Some(value) => state_file::write(&path, Kind::LOCAL_STOP, STOPPED_VERSION, &value),
+            None if path.exists() => state_file::remove(&path),
+            None => Ok(()),
+        }
+    }
+
+    /// A container whose file is damaged starts.
+    pub(crate) fn local_stops(&self) -> BTreeMap<TaskId, u64> {
+        let entries = fs::read_dir(self.config.data_root.join("containers")).into_iter().flatten();
+        let stop = |entry: fs::DirEntry| {
+            let stored =
+                state_file::read(&entry.path().join(STOPPED), Kind::LOCAL_STOP, STOPPED_VERSION);
+            let stored =
+                stored.inspect_err(|error| log_chain!(warn, *error, "a local stop is lost"));
+            entry.file_name().to_str()?.parse().ok().zip(stored.ok()?)
+        };
+        entries.flatten().filter_map(stop).collect()
     }
 
     fn container_dir(&self, id: TaskId) -> PathBuf {

@@ -186,6 +186,14 @@ impl Runtime {
         self.user_marker(task).exists() && self.cgroups.is_frozen(&task.to_string())
     }
 
+    /// The tasks that the user paused at least `time` ago.
+    pub(crate) fn paused_for(&self, time: Duration) -> Vec<TaskId> {
+        let age = |task| self.user_marker(task).metadata().ok()?.modified().ok()?.elapsed().ok();
+        let mut tasks = self.tasks().unwrap_or_default();
+        tasks.retain(|task| age(*task) >= Some(time) && self.is_paused_by_user(*task));
+        tasks
+    }
+
     fn user_marker(&self, task: TaskId) -> PathBuf {
         self.paths(task).exec.join("paused-by-user")
     }

@@ -12,6 +12,7 @@ use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::{Runtime, SHIM_TIMEOUT, TaskPaths, fs_timeout};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Phase;
+use crate::host::os::mount_table::{self, Mounted};
 use crate::model::service::{Mount, MountKind};
 
 /// Records the files that the binds among `mounts` name. Call it before the container is created.
@@ -55,6 +56,20 @@ impl Runtime {
         ignore_not_found(std::fs::remove_file(&exit)).context("remove", &exit)?;
         self.create(task)?;
         std::fs::write(&path, current).context("write", &path)
+    }
+
+    /// The file systems in fstab, apart from the root, that have the task's binds and volumes.
+    pub(crate) fn disks_of(&self, task: TaskId) -> Result<Vec<Mounted>, RuntimeError> {
+        let (paths, path) = (self.paths(task), self.paths(task).bind_sources());
+        let recorded = ignore_not_found(std::fs::read_to_string(&path)).context("read", &path)?;
+        let binds =
+            recorded.split('\0').filter_map(|entry| Some(entry.split_once(' ')?.1.to_owned()));
+        let names = binds.chain(super::volume::read_list(&paths.volumes())?);
+        let sources = Vec::from_iter(names.map(|name| self.volumes.location(&name)));
+        if sources.is_empty() {
+            return Ok(Vec::new());
+        }
+        mount_table::listed_mounts_of(&sources).context("read the mount tables for", &path)
     }
 
     fn awaits_start(&self, paths: &TaskPaths) -> Result<bool, RuntimeError> {

@@ -32,7 +32,7 @@ use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Assignments, Command, Config, Input, Output, Reply, Report, View};
 use skep::logic::raft::io::{Recovered, Timing};
 use skep::logic::volume_moves::io::Progress;
-use skep::logic::worker::{Container, Containers};
+use skep::logic::worker::{Container, Containers, LocalCommand};
 use skep::model::engine::diagnosis::Warning;
 use skep::model::host_error::{ErrorKind, HostError};
 use skep::model::local_volume::Volume;
@@ -307,6 +307,10 @@ impl LocalContainers for FakeEngine {
         let view = self.view().unwrap_or_default();
         let containers = view.tasks.iter().cloned().map(Container::from_status).collect();
         Ok(Containers { containers, networks: view.networks.clone() })
+    }
+
+    fn command_locally(&self, _task: &Task, _command: LocalCommand) -> Result<(), RequestError> {
+        Err(RequestError::Stopping)
     }
 
     fn container_details(&self, task: &Task) -> ContainerDetails {

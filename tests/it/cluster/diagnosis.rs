@@ -368,3 +368,25 @@ fn a_memory_limit_that_a_node_ignores_is_reported() {
     fs::write(&file, format!("services: {{web: {service}}}")).unwrap();
     assert!(warns(format!("compose -p app -f {} up -d", file.display())));
 }
+
+#[test]
+fn a_container_that_stays_paused_is_a_problem() {
+    let node = Node::swarm();
+    node.load_busybox("bb:1");
+    node.ok(&["run", "-d", "--name", "db", "bb:1", "sleep", "1000"]);
+    node.ok(&["pause", "db"]);
+    let problem = || {
+        let report = node.skep(&["check", "--cluster", "--format", "json"]).out;
+        let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+        let mut rows = report["Checks"].as_array().unwrap().iter();
+        let row = rows.find(|it| it["Detail"].as_str().unwrap().contains("'skep unpause db'"));
+        row.map(|it| it["Problem"] == true)
+    };
+    assert_eq!(problem(), None);
+    let task = fs::read_dir(node.exec_root().join("tasks")).unwrap().next().unwrap().unwrap();
+    let marker = fs::File::open(task.path().join("paused-by-user")).unwrap();
+    marker.set_modified(std::time::SystemTime::now() - Duration::from_secs(301)).unwrap();
+    assert_eq!(problem(), Some(true));
+    node.ok(&["unpause", "db"]);
+    assert_eq!(problem(), None);
+}

@@ -184,7 +184,7 @@ impl World {
     }
 
     /// The host whose manager has committed an entry as the leader.
-    fn leader(&self) -> Option<usize> {
+    pub(super) fn leader(&self) -> Option<usize> {
         self.machines
             .iter()
             .position(|machine| machine.manager().is_some_and(|manager| manager.is_leader()))

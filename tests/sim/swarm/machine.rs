@@ -158,6 +158,7 @@ impl Machine {
             single_manager: self.has_joined() && self.stored_managers.is_empty(),
             sealed: self.runtime.sealed.clone(),
             claims: self.runtime.volumes.persisted_claims().clone(),
+            local_stops: <_>::default(),
             // Mesh records survive only a graceful shutdown.
             previous_mesh: Some(std::mem::take(&mut self.cached_mesh))
                 .filter(|_| rng.one_in(2))

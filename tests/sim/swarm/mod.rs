@@ -264,6 +264,8 @@ struct Scenario {
     outages: bool,
     /// Three managers have slow disks or links, and no other fault.
     jitter: bool,
+    /// The only faults are those of [`standbys::alone`].
+    two_managers: bool,
 }
 
 /// Runs one seed.
@@ -337,7 +339,9 @@ impl Scenario {
         let managers = if self.quorum_loss { managers.max(3) } else { managers };
         let managers = if self.store_accident.is_some() { 1 } else { managers };
         let workers = usize::try_from(rng.below(4)).unwrap();
-        if self.accidents || self.standbys {
+        if self.two_managers {
+            (2, 0)
+        } else if self.accidents || self.standbys {
             (managers.min(3), workers.max(2))
         } else if self.jitter {
             (3, 0)
@@ -407,7 +411,7 @@ impl World {
             running: RunningContainers::default(),
             plan,
             counts: Counts::new(),
-            faults_enabled: !scenario.outages,
+            faults_enabled: !(scenario.outages || scenario.two_managers),
             fault_phase: to,
             last_partition_id: 0,
             connections: BTreeMap::new(),

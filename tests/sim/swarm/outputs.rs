@@ -132,6 +132,7 @@ impl World {
             Output::CancelMoveOperation(id) => self.cancel_move_operation(machine, id),
             Output::StartStandbyOperation(it) => self.start_standby_operation(machine, it),
             Output::CancelStandbyOperation(id) => self.cancel_standby_operation(machine, id),
+            Output::UseUnconfirmed(data) => self.use_unconfirmed(machine, data),
             Output::Stopped => {
                 let downtime = it.process.downtime.expect("the daemon is stopping");
                 self.crash(machine, false, downtime);

@@ -195,6 +195,17 @@ impl World {
         self.schedule(wait, Event::QuorumLoss(Step::Force(survivor, 0)));
     }
 
+    /// Has the user force a new cluster, after the scenario itself has stopped the other managers.
+    pub(super) fn force_after_loss(&mut self, survivor: usize) {
+        self.quorum_loss.stage = Stage::QuorumLost;
+        let wait = self.random_delay(20_000);
+        self.schedule(wait, Event::QuorumLoss(Step::Force(survivor, 0)));
+    }
+
+    pub(super) fn has_recovered(&self) -> bool {
+        self.quorum_loss.stage == Stage::Recovered
+    }
+
     /// Forces a new cluster on the survivor, retrying until it succeeds.
     fn force_new_cluster(&mut self, survivor: usize, attempts: u64) {
         let it = &self.machines[survivor];

@@ -152,6 +152,8 @@ impl ReferenceState {
         for entry in &self.history[..usize::try_from(retained).unwrap()] {
             new.invariant_committed_entries_never_change(entry, &|_| true);
         }
+        // The world has already seen the changes that were replayed.
+        new.standby_changes.clear();
         self.replace_with(new)
     }
 

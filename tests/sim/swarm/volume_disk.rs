@@ -58,6 +58,8 @@ pub(crate) struct VolumeDisk {
     pub restores: BTreeMap<String, Restore>,
     /// A leader has sent the claims since the daemon started.
     are_claims_confirmed: bool,
+    /// The data that tasks may use before that.
+    pub permitted: Vec<String>,
     /// In the daemon's memory.
     current: ClaimsFile,
     persisted: ClaimsFile,
@@ -66,7 +68,7 @@ pub(crate) struct VolumeDisk {
 impl VolumeDisk {
     /// Reads the claims when the daemon starts. No stamp has an ID just above `unused_id`.
     pub(crate) fn load_claims(&mut self, unused_id: u64) {
-        self.last_bind_id = unused_id;
+        (self.last_bind_id, self.permitted) = (unused_id, Vec::new());
         (self.current, self.are_claims_confirmed) = (self.persisted.clone(), false);
     }
 
@@ -91,7 +93,8 @@ impl VolumeDisk {
 
     /// Whether a standby may have taken the claim while the daemon was down.
     pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
-        self.current.claims.get(name).is_some_and(|it| it.is_unconfirmed(self.are_claims_confirmed))
+        let is_confirmed = self.are_claims_confirmed || self.permitted.iter().any(|it| it == name);
+        self.current.claims.get(name).is_some_and(|it| it.is_unconfirmed(is_confirmed))
     }
 
     /// Whether services may use this copy. `None` until a leader has sent the claims.

@@ -53,7 +53,9 @@ impl World {
         if let Some(command) = self.script.pop_front() {
             return Some(command);
         }
-        if self.scenario.outages {
+        if self.scenario.two_managers {
+            return None;
+        } else if self.scenario.outages {
             return self.outage_command().filter(|_| client == 0);
         }
         if !self.faults_enabled {

@@ -1,7 +1,8 @@
 //! Stops, kills, restarts, pauses and waits for this node's containers.
 //!
 //! To the orchestrator these are ordinary exits: it replaces the task according to the service's
-//! restart policy. Where that would be the wrong result, a manager uses [`managed`] instead.
+//! restart policy. Where that would be the wrong result, a manager uses [`managed`] instead,
+//! and any other node [`super::unmanaged`].
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use crate::api::respond::Reply;
 use crate::base::id::TaskId;
 use crate::base::time::Span;
 use crate::daemon::engine::containers::parse_signal;
+use crate::logic::worker::LocalCommand;
 use crate::model::compose_labels;
 use crate::model::engine::container::ContainerWait;
 use crate::model::event::{Event, Scope};
@@ -31,13 +33,26 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
+/// Has a manager perform the action, or else this node's worker. `None` if neither can.
+fn delegate(
+    api: &Api,
+    name_or_id: &str,
+    (action, command): (&str, LocalCommand),
+    request: &ApiRequest<'_>,
+) -> Result<Option<Reply>, ApiError> {
+    match managed::run(api, name_or_id, action, request)? {
+        None => super::unmanaged::run(api, name_or_id, command, request),
+        reply => Ok(reply),
+    }
+}
+
 /// `POST /containers/{id}/start`. Returns 304 for a running container.
 pub(in crate::api::handlers) fn start(
     api: &Api,
     name_or_id: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    if let Some(reply) = managed::run(api, name_or_id, "start", request)? {
+    if let Some(reply) = delegate(api, name_or_id, ("start", LocalCommand::Start), request)? {
         return Ok(reply);
     }
     let container = find(api.engine.as_ref(), name_or_id)?;
@@ -47,7 +62,7 @@ pub(in crate::api::handlers) fn start(
     Err(needs_update(
         &container.task,
         "start",
-        "only a manager with a quorum starts a container, and of a swarm service only a single replica",
+        "only a manager with a quorum starts this container, and of a swarm service only a single replica",
     ))
 }
 
@@ -57,7 +72,7 @@ pub(in crate::api::handlers) fn stop(
     name_or_id: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    if let Some(reply) = managed::run(api, name_or_id, "stop", request)? {
+    if let Some(reply) = delegate(api, name_or_id, ("stop", LocalCommand::Stop), request)? {
         return Ok(reply);
     }
     let task = find(api.engine.as_ref(), name_or_id)?.task;
@@ -94,7 +109,7 @@ pub(in crate::api::handlers) fn restart(
     name_or_id: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    if let Some(reply) = managed::run(api, name_or_id, "restart", request)? {
+    if let Some(reply) = delegate(api, name_or_id, ("restart", LocalCommand::Restart), request)? {
         return Ok(reply);
     }
     let container = find(api.engine.as_ref(), name_or_id)?;

@@ -25,13 +25,13 @@ use crate::model::service::{Mode, Service};
 use crate::model::task::Task;
 
 /// How long the new task may take to start, in addition to the old task's grace period.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a copy waits for its container, whose image may have to be pulled.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The interval of the checks for a start or a stop.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The attempts at an update, whose version another write can outdate. Then the request fails.
 const UPDATE_ATTEMPTS_MAX: u32 = 5;
@@ -55,6 +55,7 @@ pub(super) fn service_for<'a>(view: &'a View, task: &Task, action: &str) -> Opti
     let restarts_itself = task.has_running_container() && is_always_replaced(task);
     let is_managed = match action {
         "stop" => is_lasting,
+        "start" if task.status.is_stopped_locally() && task.is_active() => false,
         _ if is_held || would_change => false,
         "start" => is_lasting || is_single,
         "restart" => (is_lasting && task.container.is_some()) || (is_single && !restarts_itself),

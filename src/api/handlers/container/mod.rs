@@ -8,6 +8,7 @@ pub(super) mod lifecycle;
 pub(super) mod list;
 mod managed;
 mod names;
+mod unmanaged;
 
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@ use crate::base::duration::format_duration;
 use crate::base::units::human_size_3;
 use crate::cli::commands::{health, standby};
 use crate::cli::output::table::natural_cmp;
-use crate::model::engine::diagnosis::{KIND_DISK, KIND_PORT, Membership};
+use crate::model::engine::diagnosis::{KIND_DISK, KIND_PORT, KIND_STALLED, Membership};
 
 /// A clock that differs by more than this from the reference fails.
 const CLOCK_OFFSET_SECS_MAX: i64 = 5;
@@ -222,7 +222,11 @@ fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
         for (node, report) in nodes {
             let warnings = report.warnings.iter().filter(|it| it.kind != KIND_DISK);
             for warning in warnings.filter(|it| (it.kind == KIND_PORT) == is_port) {
-                let verdict = if health::node::is_problem(warning) { Failed } else { Warning };
+                let verdict = match health::node::is_problem(warning) {
+                    true if warning.kind == KIND_STALLED => Problem,
+                    true => Failed,
+                    false => Warning,
+                };
                 findings.add(check, verdict, &node.name, &warning.text, "");
             }
         }

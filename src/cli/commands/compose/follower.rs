@@ -122,7 +122,10 @@ impl Follower {
         for task in state.tasks.iter().filter(|it| has_log(it)) {
             let Some(label) = state.label(task) else { continue };
             let log = logs.entry(task.container_id().clone()).or_default();
-            if log.reader.is_none() && self.opened.insert(task.id.clone()) {
+            // A task that has stopped on its node starts again under its ID.
+            if log.reader.is_none()
+                && (self.opened.insert(task.id.clone()) || task.verdict.has_process())
+            {
                 let since = encode(&String::from_utf8_lossy(&log.cursor.0));
                 let request =
                     Request::new(task, &format!("follow=1&since={since}"), &label, self.style);

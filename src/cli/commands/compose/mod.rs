@@ -14,6 +14,7 @@ mod inspect;
 mod job;
 mod lifecycle;
 mod list;
+mod local;
 mod logs;
 mod pull;
 mod relocate;
@@ -59,6 +60,7 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
         ComposeCommand::Update(args) => ComposeCommand::Update(Update { dry_run: true, ..args }),
         _ => return Err(plain("--dry-run works only with up, update, create and scale")),
     };
+    local::fall_back(&command, ctx)?;
     dispatch(command, files, ctx)
 }
 
@@ -84,6 +86,16 @@ fn dispatch(
     let client = &ctx.client.clone();
     let find = |files, keys: &[String]| Deployed::find(client, files, keys);
     match command {
+        ComposeCommand::Restart(args) if client.has_local_view() => {
+            local::restart(&find(files, &args.services)?, args.timeout, progress)
+        }
+        ComposeCommand::Start(args) if client.has_local_view() => {
+            let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
+            local::start(&find(files, &args.services)?, args.wait, timeout, progress)
+        }
+        ComposeCommand::Stop(args) if client.has_local_view() => {
+            local::stop(&find(files, &args.services)?, args.timeout, progress)
+        }
         ComposeCommand::Attach(args) => container::attach(args, files, ctx),
         ComposeCommand::Create(args) => up::run(&up::for_create(args), files, progress),
         ComposeCommand::Events(args) => inspect::events(&args, &find(files, &args.services)?, ctx),

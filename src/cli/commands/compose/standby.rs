@@ -77,6 +77,9 @@ fn add(
         let shown = Standby { data: [&standby.data[..], &joining].concat(), ..standby.clone() };
         standby::explain_added(&shown, delay != standby.settings.failover_after, ctx)?;
     }
+    if let Some(standby) = added.iter().find(|it| it.settings.start_alone_after.is_some()) {
+        standby::explain_start_alone(standby, flags.start_alone_after.is_some(), ctx)?;
+    }
     explain_left_out(&mut state.standby.left_out.iter().chain(&state.unclaimed), "standby", ctx)?;
     if added.is_empty() && !state.groups.is_empty() {
         return Err(plain(format!("project {name} has no data that another node can use")));

@@ -154,6 +154,7 @@ fn rate_missing_tasks(service: &Service, tasks: &[RatedTask<'_>]) -> Health {
         |level| tasks.iter().find(|rated| rated.is_current && rated.health.level == level);
     let has_exited = tasks.iter().any(|rated| rated.verdict == Verdict::Completed);
     match (current(Level::Busy), current(Level::Idle)) {
+        (None, Some(task)) if task.verdict == Verdict::Stopped => task.health.clone(),
         (None, Some(next)) => Health::new(Level::Idle, "Scheduled", &next.health.reason),
         (None, None) if has_exited && !is_job(service) => {
             Health::new(Level::Idle, "Exited", "The restart policy does not replace the task.")
@@ -196,7 +197,9 @@ fn slot_fault(service: &Service, slot: &[&RatedTask<'_>], now: i64) -> Option<(F
         && service.update_status.iter().any(|update| {
             matches!(update.state, UpdateState::Updating | UpdateState::RollbackStarted)
         });
-    if current.health.is_problem() && !is_handover {
+    if current.verdict == Verdict::Stopped {
+        return None;
+    } else if current.health.is_problem() && !is_handover {
         return Some((Fault::Blocked, current.describe(now)));
     }
     // An update may have fixed the failures of another spec.

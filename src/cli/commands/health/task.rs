@@ -75,6 +75,7 @@ fn rate(task: &Task, verdict: Verdict, service: &Service, host: &str, now: i64) 
     let (level, label) = match verdict {
         Verdict::Lost => return Health::new(Level::Bad, "Lost", &format!("{host} is down")),
         Verdict::Failed => (Level::Bad, task.status.state.as_str()),
+        Verdict::Stopped if !task.has_ended() => (Level::Idle, "Stopped"),
         Verdict::Completed | Verdict::Stopped => (Level::Idle, task.status.state.as_str()),
         _ if !task.should_run() && verdict.is_up() => (Level::Busy, "Stopping"),
         _ if !task.should_run() => (Level::Idle, "Cancelled"),

@@ -80,7 +80,8 @@ pub(crate) fn run_for_project(
     args: &Logs,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    stream(ctx, route, args, StreamOptions { tty, project: Some(project), ..<_>::default() })
+    let local = ctx.client.has_local_view();
+    stream(ctx, route, args, StreamOptions { tty, local, slot_width: 0, project: Some(project) })
 }
 
 /// Docker Compose's layout: `web-1  | TIME message`, all on standard output.

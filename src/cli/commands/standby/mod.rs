@@ -49,6 +49,7 @@ const LISTING: Listing<'_> = Listing {
         ("Node", "STANDBY"),
         ("NodeID", "NODE ID"),
         ("Interval", "INTERVAL"),
+        ("StartAloneAfter", "START ALONE AFTER"),
         ("MaxAge", "MAX AGE"),
         ("MaxPause", "MAX PAUSE"),
         ("HistorySize", "HISTORY SIZE"),
@@ -90,6 +91,7 @@ pub(super) fn request(
         max_age: set(flags.max_age)?,
         max_pause: set(flags.max_pause)?,
         history_bytes: set(flags.history_size)?,
+        start_alone_after: set(flags.start_alone_after)?,
     };
     let [exclude, include] =
         [&flags.exclude, &flags.include].map(|all| all.iter().map(|it| resolve(it)).collect());
@@ -128,6 +130,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     added.data.retain(|it| !added.excluded.contains(it) && !request.include.contains(it));
     added.data.extend(request.include);
     explain_added(&added, changes_delay, ctx)?;
+    explain_start_alone(&added, args.flags.start_alone_after.is_some(), ctx)?;
     explain_exclusions(&added, ctx)?;
     if !args.flags.detach && added.state == StandbyState::Incomplete {
         wait_for_copy(&added, &[], ctx)?;
@@ -151,6 +154,33 @@ pub(super) fn explain_added(
         explain_lease(added, ctx)?;
     }
     Ok(())
+}
+
+/// Says what a start without the other manager risks. Warns if the user has asked for one in vain.
+pub(super) fn explain_start_alone(
+    standby: &Standby,
+    is_requested: bool,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let Some(delay) = standby.settings.start_alone_after else { return Ok(()) };
+    let mut managers: Vec<Node> = ctx.client.get("/nodes")?;
+    managers.retain(|it| it.manager_status.is_some());
+    let (holder, mut ids) = (&standby.holder_name, managers.iter().map(|it| &it.id));
+    match managers.iter().find(|it| it.id != standby.holder_id) {
+        Some(other) if managers.len() == 2 && ids.any(|id| *id == standby.holder_id) => {
+            ctx.print_error(&escape::single_line(&format!(
+                "If {holder} boots while {other} is off, it starts the services after {}. If {other} \
+                 has taken over and is only cut off, both then write, and the writes on {holder} are \
+                 set aside. To always wait, add --start-alone-after 0.",
+                duration(Some(delay)),
+                other = other.description.hostname
+            )))
+        }
+        _ if is_requested => ctx.print_error(
+            "WARNING: --start-alone-after has an effect only while the data is on one of two managers.",
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// Waits until the standby has a complete copy that includes `data`.
@@ -332,6 +362,7 @@ fn standby_row(standby: &Standby) -> Row {
     let failure = (!standby.error.is_empty())
         .then(|| format!("the last promotion or restore failed: {}", standby.error));
     let problems = [standby.problem.clone()].into_iter().filter(|it| !it.is_empty()).chain(failure);
+    let delay = |nanos: Option<u64>| nanos.map_or_else(|| "never".to_owned(), |_| duration(nanos));
     row([
         ("Name", standby.name.clone()),
         ("Volumes", standby.data.join(",")),
@@ -342,10 +373,8 @@ fn standby_row(standby: &Standby) -> Row {
         ("State", capitalize(standby.state.as_str())),
         ("Age", age(standby)),
         ("Interval", duration(settings.interval)),
-        (
-            "FailoverAfter",
-            settings.failover_after.map_or_else(|| "never".to_owned(), |it| duration(Some(it))),
-        ),
+        ("FailoverAfter", delay(settings.failover_after)),
+        ("StartAloneAfter", delay(settings.start_alone_after)),
         ("MaxAge", duration(settings.max_age)),
         ("MaxPause", duration(settings.max_pause)),
         ("HistorySize", settings.history_bytes.map(bytes_size).unwrap_or_default()),

@@ -61,7 +61,7 @@ impl Failure {
 /// Whether the options cover a loss of writes after a failure of this kind.
 const fn may_lose_writes(kind: FailureKind, allow_damaged: bool) -> bool {
     match kind {
-        FailureKind::Other | FailureKind::OutOfSpace => true,
+        FailureKind::Other | FailureKind::OutOfSpace | FailureKind::OlderSource => true,
         FailureKind::ContentMismatch => allow_damaged,
         FailureKind::Cancelled => false,
     }
@@ -96,6 +96,11 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
     let mut loss = if standby.can_copy || is_damaged { Loss::Refused } else { accepted };
     let effect = if loss == Loss::Refused {
         switchover::describe(&standby, &ctx.client)?
+    } else if standby.problem_kind() == FailureKind::OlderSource {
+        format!(
+            "The services continue from that copy. {from} sets its older files aside, with what was \
+             written to them since.\nThe restore points are deleted."
+        )
     } else {
         warning(&standby.problem)
     };

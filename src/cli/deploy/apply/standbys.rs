@@ -128,7 +128,9 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
         }
         existing.iter().try_for_each(|it| warn_if_stalled(it, ctx))?;
         applied.push((name, request.settings.clone()));
-        let wanted = Settings::from(&request.settings);
+        let start_alone_after = existing.first().and_then(|it| it.settings.start_alone_after);
+        let kept = json::StandbySettings { start_alone_after, ..<_>::default() };
+        let wanted = Settings::from(&request.settings.or(&kept));
         let wanted = Settings { max_age: Some(wanted.max_age()), ..wanted };
         existing.retain(|it| {
             request.node.is_empty()

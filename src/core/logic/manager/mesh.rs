@@ -264,6 +264,9 @@ fn service_record(network: &Network, service: &Service) -> Option<MeshRecord> {
 fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshRecord> {
     let address = task.addresses.iter().find(|address| address.network == network.id)?;
     let state = task.status.state;
+    if task.status.is_stopped_locally() {
+        return None;
+    }
     let serves = state == TaskState::Running && task.should_run() && !task.status.is_unhealthy();
     let fallback =
         !serves && task.keeps_unhealthy() && task.is_active() && state >= TaskState::Starting;

@@ -143,6 +143,20 @@ impl Manager {
         }
     }
 
+    /// The store as it is if the whole log commits. `None` if an entry cannot be decoded.
+    pub(crate) fn store_at_end_of_log(&self) -> Option<Store> {
+        let mut store = self.committed.clone();
+        for Entry { index, payload, .. } in self.raft.entries_after(store.index()) {
+            match payload {
+                Payload::Command(data) => {
+                    drop(store.apply(index, &codec::decode_entry(&data).ok()?))
+                }
+                Payload::Noop | Payload::Members(_) => store.skip(index),
+            }
+        }
+        Some(store)
+    }
+
     /// Applies an entry that this manager did not propose.
     fn apply(&mut self, index: u64, data: &[u8], out: &mut Vec<Output>) {
         match codec::decode_entry(data) {

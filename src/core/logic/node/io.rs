@@ -132,6 +132,8 @@ pub enum Output {
     /// Its result is [`Input::Standby`].
     StartStandbyOperation(standby::io::Operation),
     CancelStandbyOperation(u64),
+    /// Let tasks use these volumes and bind sources, although no leader has confirmed their claims.
+    UseUnconfirmed(Vec<String>),
     Stopped,
 }
 

@@ -8,6 +8,7 @@ use super::cold_start::ColdStart;
 use super::io::{CommandResult, Input, Output, SecurityOutput, StorageResult};
 use super::proposals::{Proposals, Purpose, Waiter};
 use super::security::Security;
+use super::start_alone::StartAlone;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Time;
 use crate::logic::cluster_events::{self, ClusterEvents};
@@ -28,6 +29,7 @@ pub(super) struct LocalManager {
     /// Present while this manager is the leader.
     pub(super) dispatcher: Option<Dispatcher>,
     pub(super) cold_start: ColdStart,
+    start_alone: Option<StartAlone>,
     proposals: Proposals,
     events: ClusterEvents,
     /// The leader and the store index that the components last saw.
@@ -43,6 +45,7 @@ impl LocalManager {
             security: Security::default(),
             dispatcher: None,
             cold_start,
+            start_alone: None,
             proposals: Proposals::default(),
             events: ClusterEvents::new(node),
             leader: None,
@@ -58,6 +61,7 @@ impl LocalManager {
         let deadlines = [
             self.state.deadline(),
             self.proposals.deadline(),
+            self.start_alone.as_ref().and_then(StartAlone::deadline),
             self.dispatcher.as_ref().and_then(|it| it.deadline(now)),
             self.security.rotation.deadline(now),
             self.security.autolock.deadline(),
@@ -178,6 +182,14 @@ impl LocalManager {
         let session = &cx.worker.session;
         let has_states = session.leader().is_some() && !session.node_states().is_empty();
         self.cold_start.observe(cx.now.mono, leader.is_some(), has_states);
+        if leader.is_some()
+            || cx.worker.queue.state().has_reached_leader()
+            || self.state.raft().is_retired()
+        {
+            self.start_alone = None;
+        } else {
+            self.start_alone.get_or_insert_with(|| StartAlone::new(&self.state, cx)).poll(cx);
+        }
         let has_changed = self.set_leading(self.state.is_leader(), cx);
         if std::mem::replace(&mut self.leader, leader) != leader || has_changed {
             cx.out.push(Output::LeaderChanged(leader));

@@ -18,6 +18,7 @@ mod proposals;
 pub mod quorum;
 mod role;
 mod security;
+mod start_alone;
 #[cfg(test)]
 mod tests;
 

@@ -89,6 +89,7 @@ impl Test {
             fence: Fence::default(),
             single_manager: false,
             previous_mesh: None,
+            local_stops: <_>::default(),
             claims: Default::default(),
             sealed: Default::default(),
         };

@@ -20,7 +20,7 @@
 //!   worker's lease plus a margin, when the lost task is dead.
 //! * A task on the node that holds its volume stays desired, even if outdated. Its replacement
 //!   waits for that node and shows why.
-//! * A global service's task cannot move, so it stays.
+//! * A global service's task cannot move, so it stays. So does one that a user has stopped on its node.
 //! * As in Swarm, a task with restart condition `none` is not replaced.
 //!
 //! **Invariant** (per slot, after each reconcile): at most one desired, unfinished, up-to-date task
@@ -364,7 +364,10 @@ fn replace_lost(
 ) {
     let lost = || active.iter().filter(|it| it.reachability == Reachability::Lost);
     let global = tx.service().spec.mode.is_global();
-    if !global && !restart::may_reschedule(tx.service()) {
+    let is_stopped = |it: &ActiveTask| {
+        !it.outdated && tx.task(it.id).is_some_and(|task| task.status.is_stopped_locally())
+    };
+    if (!global && !restart::may_reschedule(tx.service())) || lost().any(is_stopped) {
         return;
     }
     // Keep a running task whose data is on the lost node.

@@ -12,7 +12,7 @@ use crate::model::engine::standby::{StandbyRequest, StandbySettings};
 use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::contains;
 use crate::model::project_record::StandbyWish;
-use crate::model::standby::{LABEL_EXCLUDE, Phase, Settings, Standby};
+use crate::model::standby::{LABEL_EXCLUDE, PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
 
 impl<'a> Project<'a> {
     /// The standbys that copy a part, or will with their next round.
@@ -138,10 +138,9 @@ impl<'a> Project<'a> {
             ));
         }
         let first = self.parts.iter().find_map(|it| self.standbys_of(it).pop());
-        let default = StandbyWish {
-            settings: first.map(|it| it.settings).unwrap_or_default(),
-            ..<_>::default()
-        };
+        let new = Settings { start_alone_after: Some(PROJECT_START_ALONE_AFTER), ..<_>::default() };
+        let default =
+            StandbyWish { settings: first.map_or(new, |it| it.settings), ..<_>::default() };
         let mut wish = self.record.standby.clone().unwrap_or(default);
         wish.settings = Settings::from(&flags.settings.or(&wish.settings.into()));
         wish.settings.check()?;

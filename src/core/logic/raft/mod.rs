@@ -486,6 +486,12 @@ impl Raft {
         self.log.last()
     }
 
+    /// The entries after `index`, committed or not. `index` must not precede the snapshot.
+    #[must_use]
+    pub(crate) fn entries_after(&self, index: u64) -> Vec<Entry> {
+        self.log.entries(index, self.log.last())
+    }
+
     /// Index of the first retained entry.
     #[must_use]
     #[cfg(test)]

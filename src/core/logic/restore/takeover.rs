@@ -151,7 +151,7 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
         excluded: it.excluded.clone(),
         node_id: it.node.to_string(),
         node_name: catalog.node_name(it.node),
-        time: String::new(),
+        ..Promotion::default()
     });
     TakeoverPlan {
         lost: lost.collect(),

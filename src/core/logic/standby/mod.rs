@@ -122,13 +122,19 @@ impl Coordinator {
     /// Whether the rounds of a node's last [`Input::Shutdown`] have ended.
     ///
     /// # Errors
-    /// If they have, and a standby lacks the last writes.
+    /// If they have, and a standby lacks the last writes. The text names its data.
     pub fn has_copied_last_writes(&self, node: NodeId) -> Result<bool, String> {
-        let mut results = self.trackers.iter().map(|it| it.last_round_result(node));
-        if results.clone().any(|it| it == Ok(false)) {
-            return Ok(false);
+        let mut errors = Vec::new();
+        for tracker in &self.trackers {
+            match tracker.last_round_result(node) {
+                Ok(true) => {}
+                Ok(false) => return Ok(false),
+                Err(error) => {
+                    errors.push(format!("{}: {error}", tracker.record.copied.data.join(", ")))
+                }
+            }
         }
-        results.find(Result::is_err).unwrap_or(Ok(true))
+        if errors.is_empty() { Ok(true) } else { Err(errors.join("; ")) }
     }
 
     fn follow_store(&mut self, now: Time, leader: Option<&Manager>, out: &mut Vec<Output>) {

@@ -8,7 +8,7 @@ use crate::model::engine::standby::StandbyRequest;
 use crate::model::engine::volume::{DataSize, DataStatus};
 use crate::model::local_data::contains;
 use crate::model::standby::{
-    EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, READ_ONLY_BYTES_MAX, Standby, StandbyCommand,
+    EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
 };
 use crate::model::volume::{argument, describe};
 
@@ -23,7 +23,7 @@ pub fn add_command(
     mut node: Option<NodeId>,
     measure: &dyn Fn(NodeId, &str) -> Option<DataStatus>,
 ) -> Result<StandbyCommand, String> {
-    let (name, settings) = (request.name.clone(), (&request.settings).into());
+    let (name, mut settings) = (request.name.clone(), Settings::from(&request.settings));
     let wanted = request.with.clone();
     let Ok((holder, group)) = claimed_group(catalog, &name, &wanted) else {
         return Ok(StandbyCommand::Add { name, node, settings, excluded: None, wanted });
@@ -33,6 +33,9 @@ pub fn add_command(
         is_named && standby.covers(&name) && catalog.store.node(standby.node).is_some()
     });
     check_existing(catalog, &name, existing)?;
+    if request.settings.start_alone_after.is_none() {
+        settings.start_alone_after = existing.and_then(|it| it.settings.start_alone_after);
+    }
     let old = existing.map(|it| it.excluded.clone()).unwrap_or_default();
     let mut excluded = exclusions(&group, request, &old)?;
     let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));

@@ -49,8 +49,8 @@ pub(super) struct Rounds {
     is_distrusted: bool,
     failures: u32,
     error: Option<String>,
-    /// The last round has found a file that differs from its copy.
-    pub(super) has_mismatch: bool,
+    /// Why the last round has failed, if only the user can resolve that.
+    pub(super) conflict: Option<FailureKind>,
     /// The start and the plan of the running round.
     running: Option<(Time, Copied)>,
     update_since: Option<Time>,
@@ -122,7 +122,7 @@ impl Rounds {
         kind: FailureKind,
     ) {
         let Some((start, copied)) = self.running.take() else { return };
-        self.has_mismatch = kind == FailureKind::ContentMismatch;
+        self.conflict = kind.needs_choice().then_some(kind);
         self.at_shutdown.end(result.clone().err());
         let interval = record.settings.interval;
         // Slow rounds leave the disks some time for the services.
@@ -168,7 +168,7 @@ impl Rounds {
 
     /// Why rounds keep failing.
     pub(super) fn error(&self) -> Option<String> {
-        self.error.clone().filter(|_| self.failures > FAILURES_TOLERATED || self.has_mismatch)
+        self.error.clone().filter(|_| self.failures > FAILURES_TOLERATED || self.conflict.is_some())
     }
 
     pub(super) fn image_error(&self) -> Option<String> {

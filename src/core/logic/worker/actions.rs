@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::Worker;
 use super::files::FileCache;
+use super::interruptions::is_stopped;
 use super::io::{Action, Config, Outcome, Output, PersistedTask, Prepare};
 use super::next_step::{Step, next_step};
 use super::owners::Owners;
@@ -40,6 +41,8 @@ impl Worker {
                         out.push(Output::CancelPrepare { task: *id });
                     }
                 }
+                Step::Act(ActionKind::Prepare | ActionKind::Start)
+                    if is_stopped(&self.local_stops, &state.task) => {}
                 // Preparing writes the task's record, from which it would start after a power cut.
                 Step::Act(ActionKind::Prepare | ActionKind::Start)
                     if (state.desired() == Desired::Running
@@ -139,7 +142,8 @@ impl Worker {
                 task_machine.retry = None;
                 task_machine.host = HostState::Cleaned;
                 task_machine.exit = None;
-                task_machine.stopping = None;
+                (task_machine.stopping, task_machine.interruption) = (None, None);
+                task_machine.health.take_if(|_| !task_machine.status.state.is_terminal());
             }
             Outcome::Removed => {
                 task_machine.retry = None;
@@ -320,7 +324,7 @@ fn prepare(
     state.persisted = Some(state.state_to_persist());
     state.recorded_addresses.clone_from(&task.addresses);
     // From now on, any exit belongs to the new container.
-    state.exit = None;
+    (state.exit, state.status.exit_code) = (None, None);
     let networks = networks_of(&task, networks);
     Some(Action::Prepare(Box::new(Prepare {
         networks,

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use super::health::HealthCheck;
+use super::interruptions::{LocalCommand, LocalStops};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::manager::io::{Assignments, Fence, Report};
@@ -56,6 +57,10 @@ pub enum Input {
     Pulling { task: TaskId },
     /// The file system that a task waits for after [`Outcome::AwaitsMount`] has been mounted.
     Mounted { task: TaskId },
+    /// A file system that the task uses is gone. The task stops, and is prepared again.
+    DiskLost { task: TaskId },
+    /// A user's command for the task's container, which no manager performs.
+    Local { task: TaskId, command: LocalCommand },
     /// A probe finished or was skipped.
     ProbeFinished { task: TaskId, result: ProbeResult },
     /// A container exited, whether or not it was asked to. May be delivered more than once.
@@ -322,4 +327,5 @@ pub struct Config {
     pub sealed: Contents,
     /// The claims that the host has persisted.
     pub claims: Claims,
+    pub local_stops: LocalStops,
 }

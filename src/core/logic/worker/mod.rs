@@ -44,6 +44,7 @@ mod containers;
 mod events;
 mod files;
 mod health;
+mod interruptions;
 pub mod io;
 mod next_step;
 mod owners;
@@ -61,11 +62,12 @@ use std::sync::Arc;
 use self::actions::PinnedAddresses;
 use self::chain::RestartChain;
 use self::files::FileCache;
+use self::interruptions::Interruption;
 use self::io::{Config, Input, Output, RecoveredTask, RefusedPort};
 use self::restarts::RestartCounts;
 use self::routes::Routes;
 use self::session::Session;
-use self::task_machine::{ActionKind, Desired, HostState, Stopping, TaskMachine};
+use self::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Span, Time};
@@ -78,6 +80,7 @@ use crate::model::task::TaskState;
 pub(crate) use self::chain::CHAIN_MAX;
 pub use self::containers::{Container, ContainerExit, Containers};
 pub use self::health::{HealthCheck, HealthReport, HealthStatus, ProbeRecord};
+pub use self::interruptions::{LocalCommand, LocalStops};
 pub(crate) use self::routes::DYNAMIC_PORT_ATTEMPTS_MAX;
 pub use self::routes::EPHEMERAL_PORTS;
 
@@ -100,6 +103,7 @@ pub struct Worker {
     /// Epoch and term of the highest persisted fence.
     persisted_fence: (u64, u64),
     claims: claims::HostClaims,
+    local_stops: LocalStops,
     routes: Routes,
     files: FileCache,
     /// The table is not sent before this time or the first assignments.
@@ -121,13 +125,14 @@ impl Worker {
             .iter()
             .map(|recovered| (recovered.task.id, TaskMachine::recovered(recovered, now)))
             .collect();
-        Self {
+        let mut worker = Self {
             session: Session::new(now.mono, config.single_manager),
             chains: chain::recover_chains(&mut tasks, now),
             next_successor_at: None,
             fence: config.fence,
             persisted_fence: (config.fence.epoch, config.fence.term),
             claims: claims::HostClaims::new(std::mem::take(&mut config.claims)),
+            local_stops: std::mem::take(&mut config.local_stops),
             tasks,
             networks,
             routes: Routes::new(has_previous_table, previous_mesh.unwrap_or_default()),
@@ -136,7 +141,9 @@ impl Worker {
             report: Report::default(),
             restarts: RestartCounts::default(),
             config,
-        }
+        };
+        worker.restore_local_stops(now);
+        worker
     }
 
     /// Processes one input. Never blocks or fails.
@@ -169,6 +176,12 @@ impl Worker {
                     state.awaits_mount = false;
                 }
             }
+            Input::DiskLost { task } => {
+                if let Some(state) = self.tasks.get_mut(&task) {
+                    state.interrupt(now, Interruption::LostDisk);
+                }
+            }
+            Input::Local { task, command } => self.handle_local_command(task, command),
             Input::ProbeFinished { task, result } => self.handle_probe_result(now, task, &result),
             Input::Exited { task, exit } => {
                 if let Some(state) = self.tasks.get_mut(&task) {
@@ -184,6 +197,7 @@ impl Worker {
         self.expire_deadlines(now);
         self.apply_desired_states(now);
         self.create_successors(now);
+        self.report_local_stops(now);
         self.release_terminated();
         self.claims.release(&mut self.tasks, out);
         self.files.reconcile(&self.tasks, out);
@@ -413,18 +427,13 @@ impl Worker {
             let is_starting = awaiting_health || state.current_action == Some(ActionKind::Start);
             let should_stop = state.desired() <= Desired::Stopped || state.is_terminal();
             if state.host == HostState::Running {
-                if should_stop && state.stopping.is_none() {
-                    state.stopping = Some(Stopping {
-                        since: now.mono,
-                        generation: None,
-                        signalled: None,
-                        killed: None,
-                    });
+                if should_stop {
+                    state.begin_stop(now);
                 }
             } else if should_stop && !state.is_terminal() && !is_starting {
                 if state.host == HostState::Partial && state.status.state == TaskState::Running {
                     // The container ended with its host.
-                    state.status.exit_code = Some(ContainerExit::UNKNOWN_CODE);
+                    state.status.exit_code.get_or_insert(ContainerExit::UNKNOWN_CODE);
                 }
                 let err = state.stop_err();
                 state.set_state(TaskState::Shutdown, now.wall, "shutdown", err);

@@ -56,6 +56,11 @@ fn desired_step(state: &TaskMachine, now: Time, applied: u64) -> Step {
         if state.is_terminal() { state.desired().min(Desired::Stopped) } else { state.desired() };
     match (state.host, desired) {
         (HostState::Empty, Desired::Removed) => Step::Done,
+        (HostState::Running, _)
+            if let Some(stopping) = state.stopping.filter(|_| state.interruption.is_some()) =>
+        {
+            stop(state, stopping, now, applied)
+        }
         (HostState::Empty | HostState::Cleaned, Desired::Stopped)
         | (HostState::Created, Desired::Ready)
         | (HostState::Running, Desired::Ready | Desired::Running)

@@ -154,6 +154,11 @@ impl Session {
 }
 
 impl Worker {
+    /// Whether a leader has responded since the daemon started.
+    pub(crate) const fn has_reached_leader(&self) -> bool {
+        self.session.has_reached_leader
+    }
+
     /// Publishes the lease to the shims if any leased task exists.
     pub(super) fn publish_lease(&mut self, out: &mut Vec<Output>) {
         if self.tasks.values().any(|state| state.is_leased() && !state.is_cleaned_up())

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use super::health::{Health, HealthCheck};
+use super::interruptions::Interruption;
 use super::io::{Exit, RecoveredContainer, RecoveredTask};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service::RestartCondition;
@@ -164,6 +165,8 @@ pub(super) struct TaskMachine {
     pub(super) cancel_sent: bool,
     pub(super) exit: Option<Exit>,
     pub(super) stopping: Option<Stopping>,
+    /// Set until the container is cleaned up.
+    pub(super) interruption: Option<Interruption>,
     pub(super) retry: Option<Retry>,
     /// It cannot be prepared until a file system is mounted.
     pub(super) awaits_mount: bool,
@@ -217,6 +220,7 @@ impl TaskMachine {
             cancel_sent: false,
             exit: None,
             stopping: None,
+            interruption: None,
             retry: None,
             awaits_mount: false,
             ports_generation: None,
@@ -403,7 +407,13 @@ impl TaskMachine {
 
     fn can_serve(&self) -> bool {
         let is_running = self.host == HostState::Running && self.desired() >= Desired::Ready;
-        is_running && !self.is_terminal()
+        is_running && !self.is_terminal() && self.interruption.is_none()
+    }
+
+    /// Begins the stop sequence of a running container, unless it has begun.
+    pub(super) fn begin_stop(&mut self, now: Now) {
+        let new = Stopping { since: now.mono, generation: None, signalled: None, killed: None };
+        self.stopping.get_or_insert(new);
     }
 
     /// Moves to `state` unless the task is already past it. Returns whether it did.
@@ -456,7 +466,7 @@ impl TaskMachine {
     /// Marks the task as running, once its container is started and its health check allows it.
     pub(super) fn mark_running(&mut self, now: Now) {
         let is_restart = self.status.state == TaskState::Running || self.exited_by_reboot;
-        let message = if is_restart { MESSAGE_RESTARTED } else { "started" };
+        let message = if is_restart && self.rebooted { MESSAGE_RESTARTED } else { "started" };
         let err = std::mem::take(&mut self.port_err);
         if self.set_state(TaskState::Running, now.wall, message, err) {
             self.status.pid = self.pid;
@@ -494,6 +504,9 @@ impl TaskMachine {
     /// Sets the terminal state that corresponds to the exit record.
     pub(super) fn apply_exit(&mut self) {
         let Some(exit) = self.exit.clone() else { return };
+        if self.absorb_exit(exit.code, exit.at) {
+            return;
+        }
         let stop_requested = self.stopping.is_some() || self.desired() <= Desired::Stopped;
         let failed = |text: String| (TaskState::Failed, "started", text);
         let unhealthy =
@@ -524,7 +537,10 @@ impl TaskMachine {
 
     /// The error for a stop that no manager requested, otherwise empty.
     pub(super) fn stop_err(&self) -> String {
-        if self.kill_deadline.is_none() || self.task.desired > TaskState::Complete {
+        let is_desired = self.task.desired <= TaskState::Complete;
+        if is_desired && self.interruption == Some(Interruption::LostDisk) {
+            "stopped: a disk that it uses is no longer mounted".to_owned()
+        } else if self.kill_deadline.is_none() || !is_desired {
             String::new()
         } else if self.task.has_extended_lease() {
             ERR_STANDBY_LEASE_EXPIRED.to_owned()

@@ -12,6 +12,8 @@ pub const KIND_DISK: &str = "disk";
 pub const KIND_MEMORY_LIMIT: &str = "memory-limit";
 /// [`Warning::kind`]: a kill switch blocks the members of a service that has never had a tunnel.
 pub const KIND_KILL_SWITCH: &str = "kill-switch";
+/// [`Warning::kind`]: a container stays paused, or a pull hangs.
+pub const KIND_STALLED: &str = "stalled";
 /// [`Warning::kind`]: any other problem.
 pub const KIND_OTHER: &str = "other";
 

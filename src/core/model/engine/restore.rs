@@ -77,6 +77,8 @@ engine! {
             excluded: Vec<String>,
             /// Of the newest restore point, if the copy is on this node.
             time: String,
+            /// When the holder shut down, if that copy has all its writes up to then.
+            shutdown_time: String,
         }
     }
 

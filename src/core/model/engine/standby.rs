@@ -78,6 +78,8 @@ engine! {
             max_age: Option<u64>,
             max_pause: Option<u64>,
             history_bytes: Option<u64>,
+            /// If absent, an existing standby keeps its value, because older clients drop it. 0 is never.
+            start_alone_after: Option<u64>,
         }
     }
 
@@ -158,6 +160,7 @@ impl StandbySettings {
             max_age: self.max_age.or(old.max_age),
             max_pause: self.max_pause.or(old.max_pause),
             history_bytes: self.history_bytes.or(old.history_bytes),
+            start_alone_after: self.start_alone_after.or(old.start_alone_after),
         }
     }
 }
@@ -170,6 +173,7 @@ impl From<Settings> for StandbySettings {
             max_age: settings.max_age.map(Span::as_nanos),
             max_pause: Some(settings.max_pause.as_nanos()),
             history_bytes: Some(settings.history_bytes),
+            start_alone_after: settings.start_alone_after.map(Span::as_nanos),
         }
     }
 }
@@ -183,6 +187,7 @@ impl From<&StandbySettings> for Settings {
             max_age: json.max_age.map(Span::from_nanos),
             max_pause: json.max_pause.map_or(default.max_pause, Span::from_nanos),
             history_bytes: json.history_bytes.unwrap_or(default.history_bytes),
+            start_alone_after: json.start_alone_after.filter(|it| *it > 0).map(Span::from_nanos),
         }
     }
 }

@@ -7,6 +7,10 @@ use super::{Driver, Labels, Version, engine};
 use crate::base::units::human_size_3;
 use crate::model::task::TaskState;
 
+/// With this request header, the lists of services, tasks and nodes, and their logs, show only what the
+/// daemon's own node runs. They then need no manager.
+pub const LOCAL_VIEW_HEADER: &str = "X-Skep-Local-View";
+
 engine! {
     /// `GET /skep/tasks`: the tasks of the daemon's own node. Docker does not have it.
     LocalTasks {

@@ -17,13 +17,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of one request, with its connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long a node keeps asking after a failure. An election takes less.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(2);
+/// How long a node asks for a leader. It outlasts an election after a drop-out.
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// How long it repeats rounds that fail. The standby's node may be reconnecting to a new leader.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(4);
+
+#[derive(Debug)]
+enum Failure {
+    NoLeader(String),
+    Round(String),
+}
 
 impl RpcClient {
-    /// Blocks until every standby of the data on `node`, which is this one, has had a new round.
-    pub(crate) fn run_last_rounds(&self, node: NodeId, deadline: Instant) -> Result<(), String> {
-        let (mut token, mut failed_at) = (clock::wall().0, None);
+    /// Blocks until every standby of the data on `node`, which is this one, has had a new round. The
+    /// node has already been without a leader for `leaderless`.
+    pub(crate) fn run_last_rounds(
+        &self,
+        node: NodeId,
+        leaderless: Duration,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let (mut token, mut lost_at, mut failed_at) = (clock::wall().0, None, None);
+        let election = ELECTION_TIME_MAX.saturating_sub(leaderless);
         while Instant::now() < deadline {
             let (result_tx, result) = sync_channel(1);
             self.spawn(async move |shared: Arc<Shared>| {
@@ -31,13 +47,21 @@ impl RpcClient {
                 log_unsent!(debug, sent, "the request for the last rounds has timed out");
             });
             let (asked_at, result) = (Instant::now(), result.recv_timeout(REQUEST_TIMEOUT));
-            match result.unwrap_or_else(|_| Err("the leader does not respond".to_owned())) {
+            let silence = |_| Err(Failure::NoLeader("the leader does not respond".to_owned()));
+            match result.unwrap_or_else(silence) {
                 Ok(true) => return Ok(()),
-                Ok(false) => {}
-                Err(_) if failed_at.get_or_insert(asked_at).elapsed() < RETRY_TIME_MAX => {
+                Ok(false) => lost_at = None,
+                Err(Failure::NoLeader(_))
+                    if lost_at.get_or_insert(asked_at).elapsed() < election =>
+                {
+                    failed_at = None
+                }
+                Err(Failure::Round(_))
+                    if failed_at.get_or_insert(asked_at).elapsed() < RETRY_TIME_MAX =>
+                {
                     token += 1
                 }
-                Err(error) => return Err(error),
+                Err(Failure::NoLeader(error) | Failure::Round(error)) => return Err(error),
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -45,15 +69,16 @@ impl RpcClient {
     }
 }
 
-async fn request(shared: &Shared, node: NodeId, token: u64) -> Result<bool, String> {
+async fn request(shared: &Shared, node: NodeId, token: u64) -> Result<bool, Failure> {
     match ask_coordinator(shared, node, token).await {
         Err(Refusal::NotLeader { .. }) => {}
-        result => return result.map_err(|it| it.to_string()),
+        result => return result.map_err(|it| Failure::Round(it.to_string())),
     }
-    let mut connection = dial_manager(shared, Call::LastRounds).await?;
+    let mut connection = dial_manager(shared, Call::LastRounds).await.map_err(Failure::NoLeader)?;
     match connection.request(&Message::LastRounds(token), REQUEST_TIMEOUT).await {
         Ok(response) => Ok(response == Message::LastRoundsEnded(true)),
-        Err(error) => Err(error_chain::format(&error)),
+        Err(ConnectionError::Refused(Refusal::Other(error))) => Err(Failure::Round(error)),
+        Err(error) => Err(Failure::NoLeader(error_chain::format(&error))),
     }
 }
 

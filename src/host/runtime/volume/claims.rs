@@ -47,6 +47,8 @@ pub(super) struct NodeClaims {
     are_unknown: AtomicBool,
     /// A leader has sent the claims since they were loaded.
     are_confirmed: AtomicBool,
+    /// The data that tasks may use until then.
+    permitted: Mutex<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +114,7 @@ impl Volumes {
 
     fn replace_record(&self, record: Record, persisted: Option<(PathBuf, Record)>) {
         self.claims.are_confirmed.store(false, Ordering::SeqCst);
+        self.claims.permitted.lock().clear();
         *self.claims.persisted.lock() = persisted;
         *self.claims.current.lock() = record;
         log_err_chain!(error, self.reindex_all());
@@ -123,6 +126,12 @@ impl Volumes {
         let previous = std::mem::replace(&mut self.claims.current.lock().claims, claims);
         self.claims.are_confirmed.store(true, Ordering::SeqCst);
         self.claims.are_unknown.swap(false, Ordering::SeqCst) || has_work || !previous.is_empty()
+    }
+
+    /// Lets tasks use this data before a leader confirms the claims. Unlike a confirmation, it sets
+    /// no superseded bind source aside.
+    pub(crate) fn permit_unconfirmed(&self, data: Vec<String>) {
+        self.claims.permitted.lock().extend(data);
     }
 
     /// Writes the claims and the generations that they issue, if they have changed. After a failure,
@@ -247,7 +256,8 @@ impl Volumes {
 
     /// Fails if a standby may have taken the claim while this node was off.
     pub(super) fn check_confirmed(&self, name: &str) -> Result<(), RuntimeError> {
-        let is_from_leader = self.are_claims_confirmed();
+        let is_from_leader =
+            self.are_claims_confirmed() || self.claims.permitted.lock().iter().any(|it| it == name);
         let Some(claim) = self.claim(name).filter(|it| it.is_unconfirmed(is_from_leader)) else {
             return Ok(());
         };

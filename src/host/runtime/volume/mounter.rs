@@ -65,16 +65,22 @@ impl Mounter {
         let parent = self.exec_root.join("volumes");
         create_dir(&parent, 0o700)?;
         let mount_point = parent.canonicalize().context("resolve", &parent)?.join(name);
+        let options = MountOptions::parse(options).map_err(RuntimeError::Volume)?;
+        let options =
+            options.ok_or_else(|| RuntimeError::Volume(format!("volume {name} has no device")))?;
+        let source =
+            if options.is_bind() { require_mounted(Path::new(options.device)) } else { Ok(()) };
+        // Tasks that wait for a lost disk still count as users of the volume's old mount.
+        if source.is_err()
+            || mount_table::is_dead(&mount_point).context("look up the mount", &mount_point)?
+        {
+            unmount(&mount_point)?;
+        }
+        source?;
         if !mount_table::mounted()
             .context("look up the mount", &mount_point)?
             .contains(&mount_point)
         {
-            let options = MountOptions::parse(options).map_err(RuntimeError::Volume)?;
-            let options = options
-                .ok_or_else(|| RuntimeError::Volume(format!("volume {name} has no device")))?;
-            if options.is_bind() {
-                require_mounted(Path::new(options.device))?;
-            }
             create_dir(&mount_point, 0o700)?;
             if let Err(err) = driver::mount(name, options, &mount_point) {
                 fs::remove_dir(&mount_point).context("remove", &mount_point)?;

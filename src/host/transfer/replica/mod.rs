@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! state              the restore points; writing it commits a round
+//! origin             what the holder has reported with the last round
 //! files              the names and lengths of the files, with which `damage` names damaged ones
 //! data/KEY/_data     the files of one volume or bind source
 //! undo/NUMBER/       the log that leads back to this point from the next one
@@ -13,6 +14,7 @@
 mod damage;
 mod handover;
 mod history;
+mod origin;
 
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
@@ -136,6 +138,8 @@ impl Replica {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let (begin, names) = (Begin::receive(channel)?, Vec::from_iter(members.keys().cloned()));
+        let counts = exchange::announced_counts(channel);
+        let is_rewound = self.check_origin(round, &members, counts.as_ref())?;
         let is_known = begin.continues(std::mem::take(&mut memory.token))
             && memory.context == (self.newest(), names.clone());
         if !is_known {
@@ -151,8 +155,9 @@ impl Replica {
             let has_id = old.stamp.id != 0 || !is_bind(name);
             members.get(name).is_none_or(|new| has_id && new.stamp.id != old.stamp.id)
         };
-        let is_replaced =
-            self.state.holder != Some(round.holder) || self.state.members.iter().any(is_replaced);
+        let is_replaced = is_rewound
+            || self.state.holder != Some(round.holder)
+            || self.state.members.iter().any(is_replaced);
         if is_known {
             channel.send(&Message::Accept)?;
         } else {
@@ -173,6 +178,8 @@ impl Replica {
                 tree.sync()?;
                 self.save()?;
             }
+            exchange::committed_origin(channel)
+                .map_or(Ok(()), |it| self.store_origin(round, &it))?;
             memory.source_clock = summary.source_clock;
             self.limit_history(round, &before, reserve);
         }
@@ -231,7 +238,7 @@ impl Replica {
 
     /// Deletes the files and the history, but not the state.
     pub(crate) fn clear(&self) -> Result<(), PassError> {
-        ["data", damage::FILE_LIST, "undo"]
+        ["data", damage::FILE_LIST, origin::FILE, "undo"]
             .iter()
             .try_for_each(|it| remove_tree(&self.directory.join(it)))
             .map_err(self.failed())

@@ -10,18 +10,22 @@
 //! Tokens are kept only in memory. After a restart or a lost connection, both nodes therefore read
 //! all their files, and only the differences are sent.
 
+use std::cell::RefCell;
+
 use serde::{Deserialize, Serialize};
 
 use super::change::Discard;
+use super::counters::{Counts, Origin};
 use super::index::{self, Block};
-use super::{Change, Index, Mode, RoundError, Sink, Source, Tree, scan};
+use super::{Change, Index, Mode, RootFilter, RoundError, Sink, Source, Tree, scan};
 use crate::host::transfer::compress::decompress;
 use crate::host::transfer::content::BLOCK_BYTES;
 use crate::host::transfer::{Channel, Message, PassError};
-use crate::model::standby::Summary;
+use crate::model::standby::{Method, Summary};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RoundMessage {
+    /// The source's [`Counts`] follow the message. An older release ignores them.
     Begin(Begin),
     /// With [`Summary::source_clock`] of the copy's last round from this source, or 0.
     Describe(u64),
@@ -32,7 +36,7 @@ pub(crate) enum RoundMessage {
         name: Vec<u8>,
         header: u64,
     },
-    /// [`Summary::method`] follows the message. An older release ignores it.
+    /// [`Summary::method`] and an [`Origin`] follow the message. An older release ignores them.
     Commit(Summary),
     Suspend,
     /// From a standby to the leader, after a round: the [`Summary::source_clock`] on its disk.
@@ -63,7 +67,8 @@ pub(crate) fn send(
         next_token: index::random()?,
         seed: index.seed,
     };
-    channel.send(&Message::Round(RoundMessage::Begin(begin)))?;
+    let counts = postcard::to_stdvec(&index.counters.read(source.tree)).unwrap_or_default();
+    channel.send_data(&Message::Round(RoundMessage::Begin(begin)), &counts)?;
     match channel.receive()? {
         Message::Accept => {}
         Message::Round(RoundMessage::Describe(source_clock)) => {
@@ -73,16 +78,34 @@ pub(crate) fn send(
         }
         _ => return Err(PassError::protocol("an unexpected response")),
     }
-    let result = match source.run(index, channel) {
+    let changed = RefCell::new(std::mem::take(&mut index.counters.changed));
+    let record = |key: &[u8]| {
+        changed.borrow_mut().insert(key.to_vec());
+        true
+    };
+    let result = source.run(index, &mut RootFilter::new(channel, &record));
+    index.counters.changed = changed.take();
+    let result = match result {
         Err(RoundError::Broken(error)) => return Err(error),
         result => check().and(result.map_err(PassError::from)),
     };
     let end = result.as_ref().map_or(RoundMessage::Suspend, |it| RoundMessage::Commit(*it));
-    let method = postcard::to_stdvec(&index.hints.method()).unwrap_or_default();
-    channel.send_data(&Message::Round(end), &method)?;
+    let origin = result.is_ok().then(|| index.counters.commit(source.tree)).flatten();
+    let trailer = postcard::to_stdvec(&(index.hints.method(), origin)).unwrap_or_default();
+    channel.send_data(&Message::Round(end), &trailer)?;
     channel.expect(&Message::Accept)?;
     index.token = begin.next_token;
     result
+}
+
+/// The counters that have followed `Begin`, which must be the channel's last message.
+pub(crate) fn announced_counts(channel: &Channel<'_>) -> Option<Counts> {
+    postcard::from_bytes(channel.data()).ok().flatten()
+}
+
+/// The origin that has followed `Commit`, which must be the channel's last message.
+pub(crate) fn committed_origin(channel: &Channel<'_>) -> Option<Origin> {
+    postcard::from_bytes::<(Method, _)>(channel.data()).ok()?.1
 }
 
 impl Begin {

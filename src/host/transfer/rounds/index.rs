@@ -2,6 +2,7 @@
 //!
 //! It takes about 120 bytes for each file, and 0.75 MiB for each GiB of content.
 
+use super::counters::Counters;
 use super::exchange::RoundMessage;
 use super::hint::{Hints, Watch};
 use super::tree::DEPTH_MAX;
@@ -35,6 +36,7 @@ pub(crate) struct Index {
     /// Names the state of the copy that the index describes. 0 if there is none.
     pub(super) token: u64,
     pub(crate) hints: Hints,
+    pub(crate) counters: Counters,
 }
 
 #[derive(Debug, Default)]

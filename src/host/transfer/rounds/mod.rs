@@ -18,6 +18,7 @@
 mod apply;
 mod blocks;
 mod change;
+pub(crate) mod counters;
 pub(crate) mod exchange;
 pub(crate) mod hint;
 mod index;

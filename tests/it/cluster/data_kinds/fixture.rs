@@ -179,6 +179,28 @@ impl Site {
         self.run(&format!("compose exec -T {service} cat {path}")).out
     }
 
+    pub(super) fn wait_for_output(&self, line: &str, expected: &str) {
+        let is_printed = || (self.try_run(line).out == expected).then_some(());
+        self.node().wait(&format!("{line}: {expected}"), is_printed);
+    }
+
+    /// Makes pi2 the second of two managers.
+    pub(super) fn promote_second(&self) {
+        self.run("node promote pi2");
+        self.wait_for_output("node ls --format {{.ManagerStatus}}", "Leader\nReachable\n");
+    }
+
+    /// Cuts the power of one of two nodes. Commands then run on the other one.
+    pub(super) fn lose(&mut self, n: usize) {
+        power_cut(&mut self.cluster.nodes[n]);
+        self.manager = 1 - n;
+    }
+
+    pub(super) fn boot(&mut self, n: usize) {
+        self.cluster.reattach_interface(n);
+        self.cluster.nodes[n].start_daemon();
+    }
+
     /// Cuts a worker's power, and waits until it is down.
     pub(super) fn switch_off(&mut self, n: usize) {
         power_cut(&mut self.cluster.nodes[n]);

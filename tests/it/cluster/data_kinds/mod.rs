@@ -4,6 +4,8 @@
 //! content `first` on pi1. Where a message names a remedy, the row runs the printed command.
 
 mod fixture;
+mod local_commands;
+mod old_card;
 mod placement;
 mod planned;
 mod project_backup;

@@ -36,7 +36,7 @@ impl Site {
     }
 
     /// The files with this name in a node's standby copies.
-    fn copies(&self, n: usize, name: &str) -> Vec<PathBuf> {
+    pub(super) fn copies(&self, n: usize, name: &str) -> Vec<PathBuf> {
         let list =
             |path: PathBuf| fs::read_dir(path).into_iter().flatten().map(|it| it.unwrap().path());
         let members = list(self.cluster.nodes[n].data_root().join("volumes/_standby"))
@@ -53,7 +53,7 @@ impl Site {
         self.run("compose up -d");
     }
 
-    fn shut_down(&self, n: usize) {
+    pub(super) fn shut_down(&self, n: usize) {
         let node = &self.cluster.nodes[n];
         node.ok(&["system", "shutdown"]);
         node.wait("the daemon exits", || node.daemon_has_exited().then_some(()));
@@ -124,6 +124,24 @@ fn a_leader_and_a_follower_copy_their_last_writes_at_shutdown() {
     for (managers, holder, standby) in [(2, PI1, PI2), (2, PI2, PI1), (3, PI1, PI3)] {
         shut_down_holder(managers, managers, holder, standby);
     }
+}
+
+#[test]
+fn the_last_round_outlasts_an_election() {
+    let site = Site::new(2);
+    site.promote_second();
+    site.up(SAVER);
+    site.run(&format!("{ADD} ./data"));
+    site.cluster.set_link(PI2, "down");
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.shut_down(PI1));
+        site.node().wait_for_log("the host is shutting down");
+        // The drop-out lasts longer than the writer takes to stop, and than a round is repeated.
+        std::thread::sleep(Duration::from_secs(6));
+        site.cluster.set_link(PI2, "up");
+    });
+    let rows = site.copies(PI2, "rows").into_iter().map(|it| fs::read_to_string(it).unwrap());
+    assert_eq!(Vec::from_iter(rows), ["saved\n"; 2], "{}", site.node().daemon_log());
 }
 
 fn drain_and_switch_back(site: &mut Site) {

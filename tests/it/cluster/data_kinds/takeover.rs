@@ -1,11 +1,13 @@
 //! The loss of one of two machines, and its return.
 
 use std::fs;
+use std::process::Command;
 
 use super::KINDS;
 use super::fixture::{PI1, PI2, Site};
 use crate::cluster::address;
 use crate::crash_recovery::power_cut;
+use crate::node::run_checked;
 
 const ADD: &str = "volume standby add --interval 1h --max-pause 20s DATA";
 const BACKUP: &str = "--passphrase-file ~/passphrase ~/swarm.skep";
@@ -24,37 +26,16 @@ fn back_up(site: &Site) {
     fs::copy(site.path(PI1, "~/swarm.skep"), site.path(PI2, "~/swarm.skep")).unwrap();
 }
 
-/// Cuts a node's power. Commands then run on the other one.
-fn lose(site: &mut Site, n: usize) {
-    power_cut(&mut site.cluster.nodes[n]);
-    site.manager = 1 - n;
-}
-
-fn boot(site: &mut Site, n: usize) {
-    site.cluster.reattach_interface(n);
-    site.cluster.nodes[n].start_daemon();
-}
-
-fn wait_for_output(site: &Site, line: &str, expected: &str) {
-    site.node().wait(&format!("{line}: {expected}"), || {
-        (site.try_run(line).out == expected).then_some(())
-    });
-}
-
 fn wait_for_standbys(site: &Site, n: usize) {
     let expected = format!("pi{}:Current:\n", n + 1).repeat(KINDS.len());
-    wait_for_output(
-        site,
-        "volume standby ls --format {{.Node}}:{{.State}}:{{.Problem}}",
-        &expected,
-    );
+    site.wait_for_output("volume standby ls --format {{.Node}}:{{.State}}:{{.Problem}}", &expected);
     let status = site.try_run("restore --status").out;
     assert!(!status.contains("These "), "{status}");
 }
 
 fn wait_for_two_managers(site: &Site) {
     let expected = ["Leader\nReachable\n", "Reachable\nLeader\n"][site.manager];
-    wait_for_output(site, "node ls --format {{.ManagerStatus}}", expected);
+    site.wait_for_output("node ls --format {{.ManagerStatus}}", expected);
 }
 
 /// Takes over, and writes the project's files with the printed command.
@@ -67,14 +48,13 @@ fn take_over(site: &Site, arguments: &str) -> String {
 #[test]
 fn each_of_two_managers_takes_over_in_turn() {
     let mut site = with_standbys();
-    site.run("node promote pi2");
-    wait_for_two_managers(&site);
+    site.promote_second();
     for n in [PI2, PI1] {
         site.manager = n;
         assert!(site.fails("takeover --force").contains("has a leader"));
     }
     site.write_all(PI1, "lost");
-    lose(&mut site, PI1);
+    site.lose(PI1);
     assert!(site.fails("takeover </dev/null").contains("nothing was changed"));
     assert_eq!(take_over(&site, "").matches("Writes after").count(), KINDS.len());
     site.assert_all_serve(PI2, "first");
@@ -82,13 +62,58 @@ fn each_of_two_managers_takes_over_in_turn() {
     assert!(site.run("takeover").err.contains("no standby is left"));
     site.run("compose up -d");
 
-    boot(&mut site, PI1);
+    site.boot(PI1);
     wait_for_standbys(&site, PI1);
     wait_for_two_managers(&site);
-    lose(&mut site, PI2);
+    site.lose(PI2);
     let output = take_over(&site, "--force </dev/null");
     site.assert_all_serve(PI1, "second");
     site.run(&site.remedy(&output, "node rm", "pi2"));
+}
+
+#[test]
+fn a_takeover_says_whether_the_copy_has_the_writes_up_to_a_shutdown() {
+    let mut site = with_standbys();
+    site.promote_second();
+    let plan = |site: &Site| site.try_run("takeover </dev/null").out;
+    site.shut_down(PI1);
+    site.manager = PI2;
+    assert_eq!(plan(&site).matches("It is complete").count(), KINDS.len(), "{}", plan(&site));
+    site.cluster.nodes[PI1].restart_after_exit();
+    site.node().wait("each standby has had a round", || {
+        let all = site.try_run("volume standby ls --format {{.Method}}").out;
+        (all == "scan\n".repeat(KINDS.len())).then_some(())
+    });
+    site.lose(PI1);
+    assert_eq!(plan(&site).matches("Writes after").count(), KINDS.len(), "{}", plan(&site));
+}
+
+#[test]
+fn one_of_two_managers_starts_its_project_while_the_other_stays_off() {
+    let mut site = Site::with_all_kinds(2);
+    site.promote_second();
+    let added = site.run("compose standby add").err;
+    assert!(
+        added.contains("If pi1 boots while pi2 is off, it starts the services after 5m"),
+        "{added}"
+    );
+    site.run("compose standby add --start-alone-after 10s");
+    // An older CLI sends the settings without this one.
+    let request = r#"{"Name": "app_data", "Settings": {"Interval": 2000000000}}"#;
+    let post =
+        ["-sf", "-H", "Content-Type: application/json", "-d", request, "http://skep/skep/standbys"];
+    run_checked(Command::new("curl").args(post).arg("--unix-socket").arg(site.node().socket()));
+    assert_eq!(site.run("volume standby ls --format {{.StartAloneAfter}}").out, "10s\n");
+    site.lose(PI1);
+    site.lose(PI2);
+    site.boot(PI1);
+    site.wait_for_output("compose ps --format {{.State}}", &"running\n".repeat(KINDS.len()));
+    site.run("compose exec -T named sh -c 'echo named-alone >/data/rows'");
+    site.boot(PI2);
+    site.wait_for_output("volume standby ls --format {{.State}}:{{.Problem}}", "Current:\n");
+    assert_eq!(site.read("named", "/data/rows"), "named-alone\n");
+    site.run("compose standby add --start-alone-after 0");
+    assert_eq!(site.run("volume standby ls --format {{.StartAloneAfter}}").out, "never\n");
 }
 
 #[test]
@@ -99,7 +124,7 @@ fn a_worker_takes_over_with_a_backup_and_the_old_manager_starts_no_writer() {
     site.manager = PI2;
     assert!(site.fails(&format!("takeover --force {BACKUP}")).contains("has a leader"));
     let id = site.cluster.id(PI2);
-    lose(&mut site, PI1);
+    site.lose(PI1);
     assert!(site.fails("takeover").contains("'skep takeover FILE'"));
     take_over(&site, BACKUP);
     assert_eq!(site.cluster.id(PI2), id);
@@ -108,7 +133,7 @@ fn a_worker_takes_over_with_a_backup_and_the_old_manager_starts_no_writer() {
     site.run(&format!("takeover {BACKUP}"));
 
     site.cluster.set_link(PI2, "down");
-    boot(&mut site, PI1);
+    site.boot(PI1);
     let old = &site.cluster.nodes[PI1];
     for service in KINDS.map(|kind| format!("app_{}", kind.service)) {
         let errors = || old.skep(&["service", "ps", "--no-trunc", &service]).out;
@@ -127,12 +152,12 @@ fn a_project_that_is_removed_after_a_takeover_stays_removed() {
     let mut site = with_standbys();
     back_up(&site);
     site.run("compose up -d --force-recreate");
-    lose(&mut site, PI1);
+    site.lose(PI1);
     take_over(&site, BACKUP);
     site.write_all(PI2, "second");
     site.run("compose down");
-    boot(&mut site, PI1);
-    wait_for_output(&site, "node ls --format {{.Status}}", "Ready\nReady\n");
+    site.boot(PI1);
+    site.wait_for_output("node ls --format {{.Status}}", "Ready\nReady\n");
     let old = &site.cluster.nodes[PI1];
     old.wait("the old tasks stop", || {
         (old.api("/containers/json") == serde_json::json!([])).then_some(())
@@ -148,16 +173,16 @@ fn a_backup_from_before_the_standbys_serves_two_takeovers() {
     let mut site = Site::with_all_kinds(2);
     back_up(&site);
     site.run_for_all(ADD);
-    lose(&mut site, PI1);
+    site.lose(PI1);
     take_over(&site, BACKUP);
     site.assert_all_serve(PI2, "first");
     site.write_all(PI2, "second");
-    boot(&mut site, PI1);
+    site.boot(PI1);
     wait_for_standbys(&site, PI1);
-    lose(&mut site, PI2);
+    site.lose(PI2);
     take_over(&site, BACKUP);
     site.assert_all_serve(PI1, "second");
-    boot(&mut site, PI2);
+    site.boot(PI2);
     wait_for_standbys(&site, PI2);
 }
 
@@ -172,14 +197,14 @@ fn a_worker_with_the_data_takes_over_after_a_power_cut() {
         if is_backup_current {
             back_up(&site);
         }
-        lose(&mut site, PI1);
+        site.lose(PI1);
         power_cut(&mut site.cluster.nodes[PI2]);
-        boot(&mut site, PI2);
+        site.boot(PI2);
         assert!(!take_over(&site, BACKUP).contains("Writes after"));
         site.assert_all_serve(PI2, "second");
         let status = site.run("restore --status").out;
         assert!(!status.contains("are held"), "{is_backup_current}: {status}");
-        boot(&mut site, PI1);
+        site.boot(PI1);
         wait_for_standbys(&site, PI1);
     }
 }
@@ -192,10 +217,10 @@ fn a_worker_takes_over_data_that_has_left_it_since_the_backup() {
     back_up(&site);
     site.run_for_all("volume promote DATA");
     wait_for_standbys(&site, PI2);
-    lose(&mut site, PI1);
+    site.lose(PI1);
     take_over(&site, BACKUP);
     site.assert_all_serve(PI2, "second");
-    boot(&mut site, PI1);
+    site.boot(PI1);
     wait_for_standbys(&site, PI1);
 }
 
@@ -203,7 +228,7 @@ fn a_worker_takes_over_data_that_has_left_it_since_the_backup() {
 fn a_worker_that_has_left_keeps_its_copies_in_a_restore() {
     let mut site = with_standbys();
     back_up(&site);
-    lose(&mut site, PI1);
+    site.lose(PI1);
     assert!(site.fails(&format!("restore {BACKUP}")).contains("'skep takeover FILE'"));
     site.run("leave");
     site.run(&format!("restore --advertise-addr {} {BACKUP}", address(PI2)));
@@ -214,7 +239,7 @@ fn a_worker_that_has_left_keeps_its_copies_in_a_restore() {
 #[test]
 fn a_new_cluster_lists_the_copies_and_starts_nothing_empty() {
     let mut site = with_standbys();
-    lose(&mut site, PI1);
+    site.lose(PI1);
     site.run("leave");
     site.run(&format!("init --advertise-addr {}", address(PI2)));
     let states = || site.run("volume standby ls --format {{.State}}").out;
@@ -264,7 +289,7 @@ fn a_loaded_image_keeps_its_tag_in_a_takeover() {
     let pi2 = &site.cluster.nodes[PI2];
     let id = site.node().ok(&["image", "inspect", "-f", "{{.Id}}", "db"]);
     pi2.wait("the image", || (pi2.skep(&["image", "inspect", &id]).code == 0).then_some(()));
-    lose(&mut site, PI1);
+    site.lose(PI1);
     take_over(&site, "");
     site.run("compose down");
     site.run("compose up -d");
@@ -277,7 +302,7 @@ fn a_takeover_fails_if_data_has_no_standby() {
     site.compose_file(&["db: image: db, volumes: [./data:/data]"]);
     site.run("compose up -d");
     back_up(&site);
-    lose(&mut site, PI1);
+    site.lose(PI1);
     assert!(site.fails(&format!("takeover {BACKUP}")).contains("app_db cannot start without"));
 }
 

@@ -79,6 +79,12 @@ impl World {
         self.write_group(machine, task);
     }
 
+    /// Lets the daemon that now runs on a former holder start a writer.
+    pub(super) fn accept_second_writer(&mut self, machine: usize, group: usize) {
+        let host = &self.machines[machine];
+        self.standbys.groups[group].abandoned.insert(host.id, Some(host.incarnation));
+    }
+
     /// Only the user's promotion may leave a writer behind, and only one without a lease.
     fn invariant_one_node_writes(&self, machine: usize) {
         let node = self.machines[machine].id;

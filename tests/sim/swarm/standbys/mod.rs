@@ -3,7 +3,9 @@
 //! This file adds the scenario's faults. [`user`] sends the commands, [`operations`] carries the
 //! coordinator's operations to the [`hosts`], and [`invariants`] follows the data. [`leases`]
 //! checks that short outages stop no task. [`planned`] covers switchovers and shutdowns.
+//! [`alone`] is a scenario of its own, with two managers.
 
+pub(crate) mod alone;
 pub(super) mod hosts;
 mod invariants;
 mod leases;

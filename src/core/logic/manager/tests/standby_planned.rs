@@ -188,7 +188,7 @@ fn a_shutdown_waits_only_for_a_round_that_follows_its_request() {
     }
     assert_eq!(leader.shut_down(1, 7), Ok(true));
     leader.swarm.set_state(2, NodeState::Down);
-    assert_eq!(leader.shut_down(1, 8), Err("pi2 is not connected".to_owned()));
+    assert_eq!(leader.shut_down(1, 8), Err("/srv, data: pi2 is not connected".to_owned()));
 }
 
 #[test]

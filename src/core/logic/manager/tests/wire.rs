@@ -533,6 +533,7 @@ fn standby_record(phase: standby::Phase) -> Standby {
         max_age: Some(Span::from_secs(300)),
         max_pause: Span::from_millis(250),
         history_bytes: 1 << 30,
+        start_alone_after: None,
     };
     let copied = Copied {
         holder: NodeId::new(2),
@@ -709,9 +710,9 @@ fn level_11_messages() {
 
 #[test]
 fn level_12_messages() {
-    use FailureKind::{Cancelled, ContentMismatch, Other, OutOfSpace};
-    let (mut golden, kinds) = (Golden::new(12), [Other, OutOfSpace, ContentMismatch, Cancelled]);
-    for kind in kinds {
+    use FailureKind::{Cancelled, ContentMismatch, OlderSource, Other, OutOfSpace};
+    let mut golden = Golden::new(12);
+    for kind in [Other, OutOfSpace, ContentMismatch, Cancelled, OlderSource] {
         let record = Standby { error_kind: Some(kind), ..standby_record(standby::Phase::Copying) };
         let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
         let name = format!("standby.{}", kind.as_str());
@@ -725,8 +726,8 @@ fn level_12_messages() {
     let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
     golden
         .add("standby.wanted", &record, encode, |it| Standby::decode(it).map_err(CodecError::Wire));
-    let add =
-        StandbyCommand::Add { name, node: None, settings: record.settings, excluded: None, wanted };
+    let settings = Settings { start_alone_after: Some(Span::from_secs(300)), ..record.settings };
+    let add = StandbyCommand::Add { name, node: None, settings, excluded: None, wanted };
     golden.add_command(Command::Standby(add));
     let mut task = sample::task();
     task.spec.container.options.console_size = Some([24, 80]);

@@ -12,7 +12,7 @@ use crate::model::node::NodeState;
 use crate::model::project_record::LEVEL as PROJECT_LEVEL;
 use crate::model::standby::{
     ERROR_KIND_LEVEL, FailureKind, Freshness, Goal, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
-    STANDBYS_MAX, Settings, Standby, StandbyCommand,
+    STANDBYS_MAX, START_ALONE_LEVEL, Settings, Standby, StandbyCommand,
 };
 use crate::model::volume::describe;
 use crate::model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
@@ -60,6 +60,11 @@ fn add(
     settings.check()?;
     if !wanted.is_empty() && !tx.data.has_level(PROJECT_LEVEL, &[]) {
         return Err(format!("that needs feature level {PROJECT_LEVEL}: see 'skep help upgrading'"));
+    }
+    if settings.start_alone_after.is_some() && !tx.data.has_level(START_ALONE_LEVEL, &[]) {
+        return Err(format!(
+            "--start-alone-after needs feature level {START_ALONE_LEVEL}: see 'skep help upgrading'"
+        ));
     }
     let (lost, mut existing): (Vec<_>, Vec<_>) = tx
         .data

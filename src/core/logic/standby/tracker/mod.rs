@@ -296,7 +296,13 @@ impl Tracker {
         };
         let is_refused = refuser.is_some();
         let is_standby_full = refuser == Some(self.record.node) && kind == FailureKind::OutOfSpace;
-        let mut result = result.clone().map_err(|failure| failure.describe(cx.leader));
+        let holder = self.plan.wanted.holder;
+        let mut result = result.clone().map_err(|failure| match failure {
+            Failure::Refused(_, FailureKind::OlderSource, text) => {
+                text.replace(&holder.to_string(), &node_name(cx.leader.store(), holder))
+            }
+            failure => failure.describe(cx.leader),
+        });
         match self.job.remove(0).action {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
                 self.health.set_disk_error(now, result.clone().err());
@@ -313,7 +319,7 @@ impl Tracker {
                 let is_postponed = self.record.phase == Phase::Verifying
                     && is_refused
                     && !is_standby_full
-                    && kind != FailureKind::ContentMismatch;
+                    && !kind.needs_choice();
                 if self.accepts_loss() || is_postponed {
                     result = Ok(Summary::default());
                 }
@@ -366,7 +372,9 @@ impl Tracker {
             Vec::from_iter(self.waiting.clone().or_else(|| self.rounds.error()).or(disk_error));
         // The user needs this name most when the holder is lost.
         problems.extend(
-            self.rounds.error().filter(|_| self.waiting.is_some() && self.rounds.has_mismatch),
+            self.rounds
+                .error()
+                .filter(|_| self.waiting.is_some() && self.rounds.conflict.is_some()),
         );
         let can_copy = problems.is_empty();
         if self.record.phase == Phase::Copying {
@@ -389,10 +397,7 @@ impl Tracker {
             stop_after: self.plan.leases.iter().map(|it| it.stop_after()).min(),
             kill_after: self.plan.leases.iter().map(|it| it.kill_after()).max(),
             problem: problems.join("; "),
-            problem_kind: match self.rounds.has_mismatch {
-                true => FailureKind::ContentMismatch,
-                false => FailureKind::Other,
-            },
+            problem_kind: self.rounds.conflict.unwrap_or_default(),
         }
     }
 

@@ -91,6 +91,7 @@ pub(super) fn config(recovered: Vec<RecoveredTask>, fence: Fence) -> Config {
         fence,
         single_manager,
         previous_mesh,
+        local_stops: <_>::default(),
         claims: Default::default(),
         sealed: Default::default(),
     }

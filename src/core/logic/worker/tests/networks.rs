@@ -20,6 +20,7 @@ fn removed_network_is_kept_while_a_local_task_uses_it() {
         fence,
         single_manager,
         previous_mesh,
+        local_stops: <_>::default(),
         sealed,
         claims: Default::default(),
     };

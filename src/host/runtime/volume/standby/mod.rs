@@ -6,6 +6,7 @@
 //! ```text
 //! volumes/_standby/KEY/     on the standby: the copy (`host::transfer::replica`)
 //! volumes/_restores/KEY/    on the holder: the changes of the last restore
+//! volumes/_round-counters   on the holder: how many rounds have changed each volume
 //! volumes/_write-hint-off   on the holder: exists after the write hint has missed a change
 //! ```
 
@@ -16,7 +17,7 @@ mod reverse;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::bind::locate;
@@ -30,6 +31,7 @@ use crate::host::images::Limits;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::transfer::replica::{Member, Members, Memory, Replica};
+use crate::host::transfer::rounds::counters::Counters;
 use crate::host::transfer::rounds::exchange::{self, RoundMessage};
 use crate::host::transfer::rounds::hint::Hints;
 use crate::host::transfer::rounds::{Index, Source, Tree, Wear};
@@ -39,6 +41,7 @@ use crate::model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
 use crate::model::volume::{argument, describe, is_bind};
 
 const STANDBY_DIR: &str = "_standby";
+const COUNTERS_FILE: &str = "_round-counters";
 const HINT_MARKER: &str = "_write-hint-off";
 
 /// How often both nodes compare all their files.
@@ -58,6 +61,8 @@ pub(super) struct Standbys {
     wear: Mutex<BTreeMap<String, (u64, Wear)>>,
     /// Changes when a restore begins or ends. A pause does not stop that writer.
     restores: AtomicU64,
+    /// The host is shutting down, and the writers of all data with a standby have stopped.
+    has_stopped_writers: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -140,6 +145,7 @@ impl Runtime {
             sent.compared = Instant::now();
         }
         sent.data.clone_from(data);
+        sent.index.counters.is_last = volumes.standbys.has_stopped_writers.load(Ordering::SeqCst);
         let while_paused = &|work: &mut dyn FnMut()| self.while_paused(data, work);
         let source = Source {
             tree: &tree,
@@ -179,6 +185,7 @@ impl Volumes {
     fn new_index(&self) -> Result<Sent, PassError> {
         let mut index = Index::new()?;
         index.hints = Hints::new(self.root.join(HINT_MARKER));
+        index.counters = Counters::new(self.root.join(COUNTERS_FILE));
         Ok(Sent { data: Vec::new(), index, compared: Instant::now() })
     }
 
@@ -194,6 +201,11 @@ impl Volumes {
         let mut claims = self.current_claims();
         claims.retain(|_, it| it.has_standby && it.superseded_by.is_none());
         claims.into_keys().collect()
+    }
+
+    /// Makes each later round report that it has the last writes before the host's shutdown.
+    pub(crate) fn mark_writers_stopped(&self) {
+        self.standbys.has_stopped_writers.store(true, Ordering::SeqCst);
     }
 
     fn require_comparison(&self, name: &str) {

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use super::{reserve, turn_name};
+use crate::base::time::Wall;
 use crate::host::os::clock;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
@@ -155,6 +156,11 @@ impl Volumes {
         let mut points = self.find_replica(name).map(|it| it.state.points).unwrap_or_default();
         points.retain(|point| point.data.iter().any(|member| member == name));
         points
+    }
+
+    /// When the holder of `name` shut down, if this node's copy has all its writes up to then.
+    pub(crate) fn holder_shutdown(&self, name: &str) -> Option<Wall> {
+        self.find_replica(name)?.holder_shutdown()
     }
 
     /// Creates the volume `new` from a restore point of `name`. Needs no manager.
