@@ -9,6 +9,7 @@ use super::release::{Release, ReleaseFile};
 use super::{POLL_INTERVAL, REJOIN_TIMEOUT, wait_until};
 use crate::base::collections::BTreeSet;
 use crate::cli::args::host::Upgrade;
+use crate::cli::attach::signals::ignore_hangup;
 use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
@@ -59,6 +60,7 @@ pub(super) fn run(folder: &str, args: &Upgrade, ctx: &mut Context) -> Result<(),
     let plan = plan(&release, ctx)?;
     let mut result = plan.check(args.force).and_then(|()| stage(&release, &plan.targets, ctx));
     if result.is_ok() && !args.dry_run {
+        ignore_hangup()?;
         result = install_all(&release, &plan.targets, ctx);
     }
     if result.is_err() || args.dry_run {
