@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # The files of the walk share their variables.
 # The project ~/shop, its registry and its client. `db` keeps rows in ./data, `proxy` has only a
-# configuration file, and `web` has no data.
+# configuration file, and `web` has no data. It reads a USB disk, which both boards share.
 
 need_registry
 need_packages dnsmasq:dnsmasq-base
@@ -9,6 +9,7 @@ mkdir -p target/long
 registry=10.9.1.254:5000
 # Incompressible data in each version.
 padding_kib=0
+add_standby='skep compose standby add --interval 5s --start-alone-after 15s'
 
 # What the checks expect. `home` is the board on which the user types, and `holder` has the data.
 state=running serving=1 edit=0 edited_at=0 home=1 holder=1
@@ -75,6 +76,8 @@ services:
     image: *image
     restart: unless-stopped
     environment: {EDIT: $edit}
+    volumes: [$usb:/media:ro]
+    x-skep: {shared_binds: true}
     ports: [8080:80]
   proxy:
     image: *image
@@ -86,6 +89,10 @@ YAML
 sync . app.conf Caddyfile compose.yaml"
 }
 
+mount_usb() { mount -t tmpfs usb "$usb"; }
+
+stop_services() { umount "$usb"; }
+
 # Starts the boards, and deploys the project with its standby.   usage: start_project LOG_FILE
 start_project() {
   log=$1
@@ -93,11 +100,15 @@ start_project() {
   echo "nameserver ${registry%:*}" >/etc/resolv.conf
   CARD=${CARD:-fast} start_boards two-managers
   start_router
+  usb=$swarm_dir/usb
+  mkdir "$usb"
+  echo "LABEL=usb $usb ext4 nofail 0 2" >>/etc/fstab
+  mount_usb
   publish good
   chore 'echo mine >notes.txt; sync notes.txt'
   write_files
   chore 'skep compose up -d'
-  chore 'skep compose standby add --interval 5s'
+  chore "$add_standby"
 }
 
 # usage: fetch PORT PATH

@@ -6,7 +6,8 @@
 declare -A steps=(
   [running]="up down down stop edit good_update good_update bad_update bad_update prune move reboot power_cut
     interrupted_update power_cut_in_update takeover move_project move_project interrupted_move backup backup
-    restore unpack rename other_folder standby_again"
+    restore unpack rename other_folder standby_again
+    local_stop other_board_stays_off usb_disk old_card"
   [stopped]="up start start down edit prune reboot power_cut move_project"
   [down]="up up pull_and_up edit prune reboot power_cut move_project"
 )
@@ -83,7 +84,7 @@ step_interrupted_move() {
   step_move_project
 }
 
-step_standby_again() { chore 'skep compose standby rm --force && skep compose standby add --interval 5s'; }
+step_standby_again() { chore "skep compose standby rm --force && $add_standby"; }
 
 step_backup() {
   local flag=
@@ -177,6 +178,70 @@ step_power_cut() {
   local first=$((1 + RANDOM % 2))
   board_off 1 2
   boot "$first" $((3 - first))
+}
+
+# The user stops the project while the other board is off. The stop outlasts that board's return, and
+# perhaps a power cut.
+step_local_stop() {
+  bring_home
+  board_off $((3 - home))
+  WAIT_SECONDS=60 wait_for "a command without a leader" user 'skep compose ps --format {{.State}}'
+  [[ $output = *running*running*running ]] || die "compose ps does not list the project: $output"
+  chore 'skep compose restart'
+  check_service
+  step_stop
+  boot $((3 - home))
+  if ((RANDOM % 2)); then step_power_cut; fi
+  check_service
+  if ((RANDOM % 2)); then step_start; else step_up; fi
+}
+
+# After a power cut, only the data's board boots.
+step_other_board_stays_off() {
+  bring_home
+  board_off 1 2
+  board_on "$home"
+  check_service
+  check_data
+  boot $((3 - home))
+}
+
+reports_missing_disk() {
+  find_problems
+  [[ $problems = *"waiting for $usb to be mounted"* ]] && ! fetch 8080 state
+}
+
+step_usb_disk() {
+  umount "$usb"
+  WAIT_SECONDS=60 wait_for "web to wait for its disk" reports_missing_disk
+  mount_usb
+}
+
+reports_old_card() {
+  find_problems
+  [[ $problems = *'card image'* ]]
+}
+
+# The holder's card dies, and the user writes an older image to the new one. The promotion announces
+# the loss of the writes since the last round.
+step_old_card() {
+  local dead=$holder card=$swarm_dir/card$holder/image limit
+  card_sync "$dead"
+  board_off "$dead"
+  cp "$card" "$swarm_dir/old-card"
+  boot "$dead"
+  check_service
+  sleep 2
+  limit=$EPOCHSECONDS
+  wait_for_round
+  board_off "$dead"
+  cp "$swarm_dir/old-card" "$card"
+  boot "$dead"
+  WAIT_SECONDS=60 wait_for "the report of the old card" reports_old_card
+  chore "echo y | $(grep -o "skep volume promote [^']*" <<<"$problems")"
+  holder=$((3 - dead))
+  awk -v limit="$limit" '$2 < limit' "$acknowledged" >"$acknowledged.kept"
+  cat "$acknowledged.kept" >"$acknowledged"
 }
 
 # The next night's update. It may ask for a choice only if the new image may have run on the data.

@@ -70,6 +70,7 @@ board_off() {
 
 stop_nodes() {
   local n
+  stop_services
   stop_observers
   card_profile fast "${nodes[@]}"
   for n in "${nodes[@]}"; do
