@@ -188,6 +188,23 @@ fn a_folder_that_is_data_itself_is_restored_whole() {
 }
 
 #[test]
+fn restored_configuration_outlasts_a_move_to_a_node_with_a_later_edit() {
+    let site = Site::new(2);
+    site.put(PI1, "~/app/app.conf", "first");
+    site.compose_file(&["db: image: plain, volumes: ['data:/data', './app.conf:/app.conf:ro']"]);
+    site.run("compose up -d");
+    site.run("compose backup ../backup");
+    site.put(PI1, "~/app/app.conf", "broken");
+    site.run("compose move pi2");
+    site.run("compose move pi1");
+    site.run("compose down -t 0");
+    site.run("compose restore ../backup");
+    site.run("compose up -d");
+    site.run("compose move pi2");
+    assert_eq!(site.read("db", "/app.conf"), "first");
+}
+
+#[test]
 fn a_restore_replaces_a_mounted_directory_as_a_whole() {
     let site = Site::new(1);
     site.put(PI1, "~/app/conf/a.conf", "first");

@@ -7,6 +7,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use super::content::bind_sources;
 use super::failed;
@@ -29,6 +30,8 @@ pub(super) struct Staged {
     pub replaced: Vec<PathBuf>,
     /// The paths to move into place, relative to `root`.
     added: Vec<PathBuf>,
+    /// The sources of the binds in the folder, relative to `root`.
+    mounted: Vec<PathBuf>,
 }
 
 impl Staged {
@@ -36,8 +39,8 @@ impl Staged {
         let staging = target.join(STAGING);
         let root = staging.join(target.file_name().unwrap_or(STAGING.as_ref()));
         if_exists(fs::remove_dir_all(&staging)).map_err(failed(&staging))?;
-        let staged =
-            Self { target: target.to_owned(), root, replaced: Vec::new(), added: Vec::new() };
+        let (replaced, added, mounted) = <_>::default();
+        let staged = Self { target: target.to_owned(), root, replaced, added, mounted };
         let created = DirBuilder::new().mode(0o700).recursive(true).create(&staged.root);
         let root = created.and_then(|()| File::open(&staged.root)).map_err(failed(&staging))?;
         let mut source = BufReader::new(File::open(archive).map_err(failed(archive))?);
@@ -85,28 +88,43 @@ impl Staged {
         let inside =
             |path: &Path, folder: &Path| path.strip_prefix(folder).ok().map(Path::to_owned);
         let sources = file.iter().flat_map(|file| bind_sources(file).map(|it| file.resolve(it)));
-        let mut mounted = Vec::from_iter(sources.filter_map(|it| inside(&it, &self.root)));
+        self.mounted = Vec::from_iter(sources.filter_map(|it| inside(&it, &self.root)));
+        let mut whole = self.mounted.clone();
         let separate = manifest.left_out.iter().map(|it| &it.name);
         let separate = separate.chain(manifest.data.iter().map(|it| &it.archive.name));
         let separate = separate.filter_map(|it| inside(it.as_ref(), manifest.folder.as_ref()));
         for path in separate.chain(inside(backup, &self.target)) {
-            mounted.retain(|it| !path.starts_with(it));
+            whole.retain(|it| !path.starts_with(it));
         }
-        self.compare_directory(Path::new(""), &mounted)
+        self.compare_directory(Path::new(""), &whole)
     }
 
-    fn compare_directory(&mut self, directory: &Path, mounted: &[PathBuf]) -> Result<(), CliError> {
+    fn compare_directory(&mut self, directory: &Path, whole: &[PathBuf]) -> Result<(), CliError> {
         for path in entries(&self.root.join(directory))?.into_iter().map(|it| directory.join(it)) {
             let (new, old) = (self.root.join(&path), self.target.join(&path));
             if old.symlink_metadata().is_err() || self.replaced.contains(&old) {
                 self.added.push(path);
-            } else if !mounted.contains(&path)
+            } else if !whole.contains(&path)
                 && [&new, &old].iter().all(|it| it.is_dir() && !it.is_symlink())
             {
-                self.compare_directory(&path, mounted)?;
+                self.compare_directory(&path, whole)?;
             } else if !are_equal(&new, &old).map_err(failed(&old))? {
                 self.replaced.push(old);
                 self.added.push(path);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes restored configuration the newest. A move keeps a node's own files if they are newer.
+    fn touch_mounted(&self, added: &Path) -> Result<(), CliError> {
+        for source in &self.mounted {
+            let inner = if source.starts_with(added) { source } else { added };
+            let path = self.root.join(inner);
+            let is_plain = path.symlink_metadata().is_ok_and(|it| it.is_dir() || it.is_file());
+            if is_plain && inner.starts_with(source) {
+                let touched = File::open(&path).and_then(|it| it.set_modified(SystemTime::now()));
+                touched.map_err(failed(&path))?;
             }
         }
         Ok(())
@@ -122,6 +140,7 @@ impl Staged {
         }
         for path in &self.added {
             let new = self.target.join(path);
+            self.touch_mounted(path)?;
             fs::rename(self.root.join(path), &new).map_err(failed(&new))?;
         }
         File::open(&self.target)
