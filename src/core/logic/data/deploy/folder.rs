@@ -121,7 +121,7 @@ impl Planner<'_> {
                  if you have renamed that, run 'skep compose down', and add 'name: {project}' to the file",
                 new.name
             ));
-        } else if is_bind(name) && self.has_content(&new.name, self.local) {
+        } else if is_bind(name) && !new.mount.read_only && self.has_content(&new.name, self.local) {
             let is_unused = |name: &String| self.services.iter().all(|it| !it.new.mounts(name));
             let standbys = catalog.standbys();
             let left =
