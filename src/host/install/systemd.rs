@@ -141,7 +141,6 @@ pub(crate) fn update_units(data_root: &Path) -> Result<(), SystemdError> {
     if changed { systemctl("reload the units for", &["daemon-reload"], &unit) } else { Ok(()) }
 }
 
-/// Appends the checksum line to a unit.
 /// Makes a shutdown stop this daemon and its containers before it unmounts `point`. systemd orders
 /// nothing against a mount with `nofail`. A transient unit does that, because a dependency in the
 /// daemon's own unit would also delay its start while the disk is missing.
@@ -169,6 +168,7 @@ pub(crate) fn stop_before_unmounting(point: &Path) -> Result<(), SystemdError> {
     Err(SystemdError::Refused { operation: "start", unit, message })
 }
 
+/// Appends the checksum line to a unit.
 fn with_checksum(text: &str) -> String {
     format!("{text}{CHECKSUM_PREFIX}{:08x}\n", crc32fast::hash(text.as_bytes()))
 }

@@ -81,19 +81,18 @@ pub(crate) fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
     Ok(CgroupHome { tasks: paths.tasks, daemon_procs })
 }
 
-/// Moves the shims and the proxy from the daemon's unit to that of the tasks, before the daemon exits.
-/// systemd would otherwise report each as left over. At their start, the move would delay the task.
+/// Moves the shims, the proxy and an upgrade's helper to the unit of the tasks, before the daemon exits.
+/// systemd would otherwise report each as left over. At a shim's start, the move would delay its task.
 pub(crate) fn hand_over_children() {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let path = own.lines().find_map(|line| line.strip_prefix("0::"));
+    // Another unit, such as cron's, may have processes that are not the daemon's.
+    let path = path.filter(|it| it.ends_with("/skep.service"));
     let Some((path, tasks)) = path.zip(tasks_unit(&own)) else { return };
     let leaf = full_path(&tasks).join("hold/cgroup.procs");
     let pids = fs::read_to_string(full_path(path).join("cgroup.procs")).unwrap_or_default();
-    let is_child = |pid: &&str| {
-        let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        matches!(command.split(|byte| *byte == 0).nth(1), Some(b"shim" | b"proxy"))
-    };
-    for pid in pids.lines().filter(is_child).filter(|_| leaf.exists()) {
+    let daemon = std::process::id().to_string();
+    for pid in pids.lines().filter(|pid| *pid != daemon && leaf.exists()) {
         log_err!(debug, fs::write(&leaf, pid), "cannot move process {pid} to {tasks}");
     }
 }

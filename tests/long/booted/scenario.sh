@@ -17,7 +17,7 @@ substitute() {
 
 # Like `eventually`, with time for an emulated processor.
 in_time() {
-  WAIT_SECONDS=400 POLL_SECONDS=3 poll prints_exactly "${@:2}" || say "timed out"
+  WAIT_SECONDS=240 POLL_SECONDS=3 poll prints_exactly "${@:2}" || say "timed out"
   expect "$@"
 }
 
@@ -91,12 +91,13 @@ install_previous_release() {
   skep_on pi1 service create --quiet --name site --mode global --publish mode=host,published=8000,target=80 nginx:alpine
 }
 
-# Closes the terminal of an upgrade when the first node begins to install.   usage: upgrade_and_hang_up FOLDER
+# Closes the terminal of an upgrade when it turns to a node.   usage: upgrade_and_hang_up FOLDER NUMBER
 upgrade_and_hang_up() {
   local terminal
+  : >"$work/upgrade.log"
   ssh_to pi@pi1 -tt "sudo skep upgrade --cluster $1" </dev/null >"$work/upgrade.log" 2>&1 &
   terminal=$!
-  WAIT_SECONDS=300 poll grep -F '(1 of 2)' "$work/upgrade.log" || die "the upgrade has not begun: $(<"$work/upgrade.log")"
+  WAIT_SECONDS=300 poll grep -F "($2 of 2)" "$work/upgrade.log" || die "the upgrade has stopped: $(<"$work/upgrade.log")"
   pkill -KILL -P "$terminal"
   wait "$terminal" || :
 }
@@ -105,12 +106,11 @@ upgrade_cluster() {
   local pids
   pids=$(container_pids)
   tar -C "$RELEASE" -c . | as pi@pi1 'mkdir release && tar -xmC release'
-  upgrade_and_hang_up release
-  in_time "the node that has begun finishes without the command of 0.8.0" 1 count_running "$RELEASE"
+  upgrade_and_hang_up release 2
   as pi@pi1 'sudo skep upgrade --cluster release' </dev/null
-  expect "a second run upgrades the other node" 2 count_running "$RELEASE"
+  expect "a second run completes what the command of 0.8.0 has begun" 2 count_running "$RELEASE"
 
-  upgrade_and_hang_up previous
+  upgrade_and_hang_up previous 1
   in_time "this release's command rolls both nodes back without its terminal" 2 count_running "$PREVIOUS"
   as pi@pi1 'sudo skep upgrade --cluster release' </dev/null
   expect "one run upgrades both nodes" 2 count_running "$RELEASE"

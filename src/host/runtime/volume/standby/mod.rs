@@ -92,7 +92,11 @@ impl Runtime {
         match request.action {
             CheckDisk => Ok(()),
             SendRound(round) => self.send_round(request, &round, channel),
-            ReceiveRound(round) => volumes.receive_round(request, &round, channel),
+            ReceiveRound(round) => {
+                // The disk with a former holder's files may have been mounted after the claims came.
+                self.set_superseded_aside();
+                volumes.receive_round(request, &round, channel)
+            }
             CheckCopy => self.check_copy(request).map(drop),
             Publish | PublishWithHistory => self.publish_copy(request),
             SendRestore(point) => volumes.send_restore(request, point, channel),
