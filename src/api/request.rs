@@ -1,6 +1,5 @@
 //! An HTTP request as API handlers see it, independent of the parser.
 
-use crate::model::engine::task::LOCAL_VIEW_HEADER;
 use std::io::Read;
 
 use serde::de::DeserializeOwned;
@@ -9,6 +8,7 @@ use super::errors::ApiError;
 use super::front::{CLUSTER_VIEW_HEADER, FORWARDED_HEADER};
 use super::query::{Query, decode};
 use super::version::{API_VERSION, ApiVersion, split};
+use crate::model::engine::task::LOCAL_VIEW_HEADER;
 
 /// Maximum size of a JSON body. The HTTP front end enforces the same limit.
 const JSON_BYTES_MAX: u64 = 4 << 20;

@@ -14,6 +14,7 @@ use crate::daemon::engine::Engine;
 use crate::daemon::error::RequestError;
 use crate::daemon::handle::SwarmState;
 use crate::logic::manager::io::View;
+use crate::model::container::ContainerStanding;
 use crate::model::engine::task::LocalTasks;
 use crate::model::node::{Node, NodeState};
 use crate::model::service::{Mode, Service, ServiceSpec};
@@ -46,7 +47,8 @@ pub(super) fn view_for(
         return engine.view();
     }
     let mut view = view(engine)?;
-    view.tasks.retain(|it| it.desired != TaskState::Remove);
+    view.tasks
+        .retain(|it| it.desired != TaskState::Remove && it.standing != ContainerStanding::Moved);
     let description = engine.host_info().description.clone();
     let (meta, spec, address) = <_>::default();
     let node = view.node.map(|id| Node { id, meta, spec, description, address, manager: None });

@@ -29,7 +29,9 @@ impl SharedLogs {
         is_open: &dyn Fn(TaskId) -> bool,
     ) {
         let rank = |it: &Task| {
-            let state = (it.is_active() && it.has_run(), it.has_used_container(), it.has_run());
+            // After a power cut, a task that waits for its data does not know that it has run.
+            let is_current = it.is_active() && (it.has_run() || it.status.awaits_data());
+            let state = (is_current, it.has_used_container(), it.has_run());
             (state, it.spec_version, it.meta.created, it.status.timestamp, it.id)
         };
         let mut lasting = tasks.clone();

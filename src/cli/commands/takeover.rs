@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use super::{backup, node, standby};
 use crate::base::escape;
 use crate::cli::args::backup::Takeover;
+use crate::cli::client::project::ProjectClient;
 use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
@@ -106,7 +107,8 @@ fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
             ("", "") => loss.to_owned(),
             ("", time) => format!("{loss} It last changed at {}.", age::describe(time)),
             (time, _) => format!(
-                "It is complete: it has all writes up to the shutdown at {}.",
+                "It is complete up to the shutdown at {}. If the services have run since, those \
+                 writes are lost.",
                 age::describe(time)
             ),
         };
@@ -200,10 +202,18 @@ fn print_next_steps(
         )
     }));
     for name in ctx.client.get::<Vec<String>>("/skep/project-files")? {
-        lines.push(format!(
-            "'skep compose checkout {name}' writes that project's files on this node."
-        ));
-        lines.extend(plan.lost.first().map(|it| {
+        let state = ProjectClient::new(&ctx.client, &name, &[]).state()?;
+        // A backup does not know the later deploys from other nodes.
+        let is_here =
+            state.folders.last().is_some_and(|it| !it.is_on_other_node && !it.node_name.is_empty());
+        if has_restored || !is_here {
+            lines.push(format!(
+                "'skep compose checkout {name}' writes that project's files on this node."
+            ));
+        }
+        let mut data = state.groups.iter().flat_map(|it| &it.data);
+        let has_moved = data.any(|name| plan.promotions.iter().any(|it| it.data.contains(name)));
+        lines.extend(plan.lost.first().filter(|_| has_moved).map(|it| {
             format!(
                 "Once {0} is back, 'skep compose -p {name} move {0}' takes the project there.",
                 it.name

@@ -15,6 +15,7 @@ use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::state::{CopyNodeState, StandbyState};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::standby::FailureKind;
 use crate::model::volume::{argument, describe, is_bind};
 use crate::model::volume_copy::LEVEL;
 
@@ -64,7 +65,13 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
             arg = argument(name)
         )));
     }
-    let warning = warning(&subject, &given_up, to.as_ref(), &copies);
+    let mut warning = warning(&subject, &given_up, to.as_ref(), &copies);
+    if let Some(newer) =
+        standbys.iter().find(|it| it.covers(name) && it.problem_kind() == FailureKind::OlderSource)
+    {
+        let node = sanitize(&newer.node_name);
+        warning += &format!("\nThe newer copy on {node} is replaced, and becomes a restore point.");
+    }
     if args.force {
         ctx.print_error(&warning)?;
     } else if !confirm(ctx, &warning)? {

@@ -1,5 +1,6 @@
 //! The objects of the cluster that a stack command works with.
 
+use crate::base::escape;
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, data, encode};
 use crate::cli::error::CliError;
@@ -9,7 +10,9 @@ use crate::model::engine::network::NetworkResource;
 use crate::model::engine::node::Node;
 use crate::model::engine::reflect::Reflect;
 use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::standby::Standby;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::standby::FailureKind;
 
 /// The state against which a deploy is planned.
 #[derive(Debug, Default)]
@@ -96,4 +99,21 @@ pub(crate) fn list<T: Reflect + Default>(
 /// The stack's tasks, oldest first.
 pub(crate) fn tasks(client: &Client, stack: &str) -> Result<Vec<ObservedTask>, CliError> {
     tasks::fetch(client, &Filters::default().with("label", &label_filter(stack)))
+}
+
+/// Describes data of these services that is older than its standby's copy, with both remedies.
+pub(crate) fn older_disk<'a>(
+    client: &Client,
+    specs: impl Iterator<Item = &'a ServiceSpec>,
+) -> Option<String> {
+    let sources = Vec::from_iter(specs.flat_map(super::spec::mounts).map(|it| &it.source));
+    if sources.is_empty() {
+        return None;
+    }
+    // The command's other requests report an error.
+    let standbys = crate::cli::client::standbys::fetch(client).unwrap_or_default();
+    let mut older = standbys.iter().filter(|it| it.problem_kind() == FailureKind::OlderSource);
+    let Standby { name, problem, .. } =
+        older.find(|it| sources.iter().any(|name| it.covers(name)))?;
+    Some(escape::single_line(&format!("the standby of {name}: {problem}")).into_owned())
 }

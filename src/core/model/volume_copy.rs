@@ -132,6 +132,20 @@ impl ClaimedCopy {
 }
 
 impl Mismatch {
+    /// As [`Self::explain`], but recommends the standby of missing data that has one.
+    #[must_use]
+    pub fn explain_with(self, name: &str, node: &str, has_standby: bool) -> String {
+        if self != Self::Missing || !has_standby {
+            return self.explain(name, node);
+        }
+        format!(
+            "{} is no longer on {node}: bring it back, or continue from its standby with 'skep \
+             volume promote {}'",
+            super::volume::describe(name),
+            argument(name)
+        )
+    }
+
     /// The cause and the remedy, for a task's status. [`super::status`] decodes the cause.
     #[must_use]
     pub fn explain(self, name: &str, node: &str) -> String {
@@ -150,8 +164,8 @@ impl Mismatch {
             Self::Unconfirmed => format!(
                 "{name:?} has a standby that may have taken over, so {node} waits for a leader. \
                  The only manager waits up to a minute, and one of two for the standby's \
-                 --start-alone-after, if it has one. If the other managers are lost, run 'skep \
-                 takeover' there"
+                 --start-alone-after, by default 5m in a project. If the other managers are lost, \
+                 run 'skep takeover' on the remaining one"
             ),
             Self::Outdated => format!(
                 "{} on {node} is not the copy that was last in use, and may be older: \

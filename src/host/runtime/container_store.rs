@@ -10,23 +10,26 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::Runtime;
-use super::error::{IoContext, RuntimeError};
+use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::overlay::create_dir;
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::base::time::Wall;
-use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::os::tree::remove_tree;
-use crate::model::encoding::wire::Kind;
 
 const LINK: &str = "container";
 
-/// Exists after a local stop, and has the `ForceUpdate` of the stopped task.
+/// The extension of a symbolic link beside a container's directory, which exists after a local stop. Its
+/// target is the `ForceUpdate` of the stopped task. A link needs no free block, and the user may be
+/// stopping the program that has filled the disk.
 const STOPPED: &str = "stopped";
-const STOPPED_VERSION: u16 = 1;
 
 /// The directories that a container's tasks share, with their modes.
 const SHARED: [(&str, u32); 3] = [("upper", 0o755), ("work", 0o700), ("log", 0o700)];
+
+fn read_stop(path: &Path) -> Option<u64> {
+    fs::read_link(path).ok()?.to_str()?.parse().ok()
+}
 
 impl Runtime {
     /// Makes the task use the container's files. No other task may have them mounted.
@@ -68,6 +71,7 @@ impl Runtime {
             return linked.map_or(Ok(()), |_| fs::remove_file(&path).context("remove", &path));
         }
         drop(guard);
+        self.set_local_stop(id, None)?;
         self.volumes.remove_anonymous(id)?;
         remove_tree(&directory).context("remove", &directory)
     }
@@ -88,30 +92,31 @@ impl Runtime {
         &self,
         id: TaskId,
         force_update: Option<u64>,
-    ) -> Result<(), StateFileError> {
-        let path = self.container_dir(id).join(STOPPED);
-        match force_update {
-            Some(value) => state_file::write(&path, Kind::LOCAL_STOP, STOPPED_VERSION, &value),
-            None if path.exists() => state_file::remove(&path),
-            None => Ok(()),
+    ) -> Result<(), RuntimeError> {
+        let (dir, path) = (self.containers_dir(), self.container_dir(id).with_extension(STOPPED));
+        if read_stop(&path) == force_update {
+            return Ok(());
         }
+        ignore_not_found(fs::remove_file(&path)).context("remove", &path)?;
+        if let Some(value) = force_update {
+            create_dir(&dir, 0o700)?;
+            link(&value.to_string(), &path)?;
+        }
+        fs::File::open(&dir).and_then(|it| it.sync_all()).context("sync", &dir)
     }
 
-    /// A container whose file is damaged starts.
     pub(crate) fn local_stops(&self) -> BTreeMap<TaskId, u64> {
-        let entries = fs::read_dir(self.config.data_root.join("containers")).into_iter().flatten();
-        let stop = |entry: fs::DirEntry| {
-            let stored =
-                state_file::read(&entry.path().join(STOPPED), Kind::LOCAL_STOP, STOPPED_VERSION);
-            let stored =
-                stored.inspect_err(|error| log_chain!(warn, *error, "a local stop is lost"));
-            entry.file_name().to_str()?.parse().ok().zip(stored.ok()?)
-        };
-        entries.flatten().filter_map(stop).collect()
+        let entries = fs::read_dir(self.containers_dir()).into_iter().flatten().flatten();
+        let stop = |path: PathBuf| path.file_stem()?.to_str()?.parse().ok().zip(read_stop(&path));
+        entries.map(|it| it.path()).filter_map(stop).collect()
+    }
+
+    fn containers_dir(&self) -> PathBuf {
+        self.config.data_root.join("containers")
     }
 
     fn container_dir(&self, id: TaskId) -> PathBuf {
-        self.config.data_root.join("containers").join(id.to_string())
+        self.containers_dir().join(id.to_string())
     }
 }
 

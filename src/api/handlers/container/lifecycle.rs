@@ -60,6 +60,7 @@ pub(in crate::api::handlers) fn start(
         return Ok(Reply::empty(304));
     }
     Err(needs_update(
+        api,
         &container.task,
         "start",
         "only a manager with a quorum starts this container, and of a swarm service only a single replica",
@@ -115,10 +116,11 @@ pub(in crate::api::handlers) fn restart(
     let container = find(api.engine.as_ref(), name_or_id)?;
     let task = &container.task;
     if container.pid.is_none() {
-        return Err(needs_update(task, "restart", "the container is not running"));
+        return Err(needs_update(api, task, "restart", "the container is not running"));
     }
     if !is_always_replaced(task) {
         return Err(needs_update(
+            api,
             task,
             "restart",
             "the restart policy might not replace the stopped task",
@@ -260,7 +262,7 @@ fn signal(request: &ApiRequest<'_>) -> Result<Option<i32>, ApiError> {
     text.map(parse_signal).transpose().map_err(ApiError::invalid)
 }
 
-fn needs_update(task: &Task, action: &str, reason: &str) -> ApiError {
+fn needs_update(api: &Api, task: &Task, action: &str, reason: &str) -> ApiError {
     let labels = &task.spec.container.labels;
     if task.kind() == ServiceKind::StandaloneOnce {
         return ApiError::new(409, "a container with --rm starts only once: repeat `skep run`");
@@ -270,5 +272,7 @@ fn needs_update(task: &Task, action: &str, reason: &str) -> ApiError {
         Some((project, service)) => format!("skep compose -p {project} {action} {service}"),
         None => format!("service update --force {}", task.service_name),
     };
-    ApiError::new(409, format!("{reason}: use `{command}` instead"))
+    let has_quorum = matches!(api.engine.view_if_quorum(), Ok(Some(_)));
+    let place = if has_quorum { "" } else { ", on a manager with a leader" };
+    ApiError::new(409, format!("{reason}: use `{command}` instead{place}"))
 }

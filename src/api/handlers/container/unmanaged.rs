@@ -14,6 +14,7 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::logic::manager::io::View;
 use crate::logic::worker::LocalCommand;
+use crate::model::container::ContainerStanding;
 use crate::model::task::Task;
 use crate::model::verdict::Verdict;
 
@@ -27,12 +28,22 @@ pub(super) fn run(
     let engine = api.engine.as_ref();
     let view = View { tasks: engine.local_tasks().unwrap_or_default(), ..View::default() };
     let Ok(named) = lookup(&view, name_or_id) else { return Ok(None) };
-    let Some(task) = current_task(&view.tasks, named) else { return Ok(None) };
+    let task = current_task(&view.tasks, named);
     // A manager leaves the end of a local stop to the container's node.
-    let ends_stop = command == LocalCommand::Start && task.status.is_stopped_locally();
+    let ends_stop =
+        command == LocalCommand::Start && task.is_some_and(|it| it.status.is_stopped_locally());
     if !ends_stop && (request.is_forwarded() || matches!(engine.view_if_quorum(), Ok(Some(_)))) {
         return Ok(None);
     }
+    let task = match task {
+        Some(task) => task,
+        None if named.standing == ContainerStanding::Moved => {
+            let cause = format!("{} has moved to another node", named.display_name());
+            let remedy = "run the command there, or on a manager with a leader";
+            return Err(ApiError::new(409, format!("{cause}: {remedy}")));
+        }
+        None => return Ok(None),
+    };
     let old_pid = pid_of(api, task)?;
     engine.command_locally(task, command)?;
     if command != LocalCommand::Start && old_pid.is_some() {
@@ -48,9 +59,9 @@ pub(super) fn run(
     Ok(Some(Reply::empty(if is_unchanged { 304 } else { 204 })))
 }
 
-/// The task that runs the same container as `named`, or is about to.
+/// The task that runs in the slot of `named`, or is about to. It may get a new container.
 fn current_task<'a>(tasks: &'a [Arc<Task>], named: &Task) -> Option<&'a Task> {
-    let own = tasks.iter().filter(|it| it.container == named.container && it.is_lasting_service());
+    let own = tasks.iter().filter(|it| it.shares_slot(named) && it.is_lasting_service());
     let is_current =
         |it: &&Arc<Task>| it.is_active() || (it.should_run() && it.may_start(it.status.state));
     own.filter(is_current).max_by_key(|it| (it.is_active(), it.meta.created)).map(AsRef::as_ref)

@@ -9,6 +9,7 @@ use crate::cli::client::nodes;
 use crate::cli::commands::container::ls::{COMMAND_CHARS, details};
 use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
+use crate::cli::deploy::cluster::older_disk;
 use crate::cli::deploy::deployed::{Deployed, is_of_service};
 use crate::cli::deploy::spec::{key_of, stack_of};
 use crate::cli::deploy::wait::replicas::{self, Replica};
@@ -122,6 +123,11 @@ pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Re
                 keys.insert(key);
             }
         }
+    }
+    if !args.quiet && !ctx.client.has_local_view() {
+        let specs = project.services.iter().map(|it| &it.spec);
+        older_disk(&ctx.client, specs)
+            .map_or(Ok(()), |it| ctx.print_error(&format!("WARNING: {it}")))?;
     }
     if args.services {
         return keys.iter().try_for_each(|key| ctx.print_line(key));

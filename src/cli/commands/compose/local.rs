@@ -128,7 +128,11 @@ fn post(
 ) -> Result<(), CliError> {
     let mut containers = project.containers(&ctx.client)?;
     containers.retain(|it| is_of_service(&it.0, service));
-    let names = Vec::from_iter(containers.iter().map(|it| name_of(&it.0)));
+    let mut names = Vec::from_iter(containers.iter().map(|it| name_of(&it.0)));
+    // A task that waits for its data may have no container yet.
+    if names.is_empty() {
+        names.push(service.spec.name.clone());
+    }
     let seconds = timeout.map(|it| it.to_string()).unwrap_or_default();
     post_each(&names, &format!("{action}?t={seconds}"), ctx)
 }

@@ -7,6 +7,7 @@ use crate::cli::args::compose_containers::{Create, Scale};
 use crate::cli::client::project::ProjectClient;
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::apply::{project_files, stop, volumes};
+use crate::cli::deploy::cluster::older_disk;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy};
 use crate::cli::deploy::select::{full_names, load_stack, position};
@@ -47,6 +48,9 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         LoadOptions { services: args.services.clone(), skip_dependencies: args.no_deps, ..files };
     let (project, mut stack) = load_stack(&files)?;
     let stored = project_files::collect(&project, &files, &ctx.client);
+    if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
+        ctx.print_error(&format!("WARNING: {problem}"))?;
+    }
     let record = ProjectClient::new(&ctx.client, &stack.name, &[]);
     if !args.trust_folder {
         project_files::check_folder(

@@ -28,6 +28,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::standby::{Standby, StandbyRequest, StandbySettings};
 use crate::model::engine::state::StandbyState;
 use crate::model::protocol::delivery::clean_path;
+use crate::model::standby::FailureKind;
 use crate::model::standby::{EXCLUSION_LEVEL, Settings};
 use crate::model::volume::{describe, is_bind};
 
@@ -289,7 +290,12 @@ fn watch(
         match fetch(&ctx.client).map(|all| all.into_iter().find(|it| it.id == standby.id)) {
             Ok(Some(current)) if !is_done(&current) => {
                 responded = Instant::now();
-                if !current.can_copy && !current.problem.is_empty() && current.problem != printed {
+                // The user has already answered an older disk by promoting the copy.
+                let is_answered = current.problem_kind() == FailureKind::OlderSource
+                    && current.state == StandbyState::Promoting;
+                if !(current.can_copy || is_answered || current.problem.is_empty())
+                    && current.problem != printed
+                {
                     ctx.print_error(&format!(
                         "Waiting: {}",
                         escape::single_line(&current.problem)

@@ -52,7 +52,10 @@ impl Catalog<'_> {
         // The target of a move may not have reported its copy yet. It checks the copy itself.
         match self.move_of(name).filter(|it| it.to == id) {
             Some(_) => newer_copy(name, &self.record(name), node, nodes),
-            None => copy_problem(name, &self.record(name), node, nodes),
+            None => {
+                let has_standby = self.standbys().iter().any(|it| it.can_replace(name));
+                copy_problem(name, &self.record(name), node, nodes, has_standby)
+            }
         }
     }
 
@@ -188,6 +191,7 @@ pub(crate) fn copy_problem<'a>(
     record: &VolumeRecord,
     node: &Node,
     nodes: impl Iterator<Item = &'a Node>,
+    has_standby: bool,
 ) -> Option<String> {
     let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
     let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
@@ -200,7 +204,7 @@ pub(crate) fn copy_problem<'a>(
         Some(_) | None => None,
     };
     newer_copy(name, record, node, nodes)
-        .or_else(|| Some(mismatch?.explain(name, &node.display_name())))
+        .or_else(|| Some(mismatch?.explain_with(name, &node.display_name(), has_standby)))
 }
 
 /// The part of [`copy_problem`] that concerns the copies of other nodes.
@@ -264,7 +268,7 @@ mod tests {
             generation: 2,
             ..<_>::default()
         });
-        copy_problem("data", &record, &nodes[0], nodes.iter()).is_some()
+        copy_problem("data", &record, &nodes[0], nodes.iter(), false).is_some()
     }
 
     #[test]

@@ -312,7 +312,9 @@ fn data_problems(store: &Store, service: &Service) -> BTreeSet<String> {
         let record = store.volume(&name);
         let claim = record.claim_of(service.spec.name.as_str()).or(record.claims.first())?;
         match store.node(claim.node) {
-            Some(node) => copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref)),
+            Some(node) => {
+                copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref), false)
+            }
             None => Some(format!(
                 "{} is on {}, which was removed: {}",
                 volume::describe(&name),

@@ -83,7 +83,8 @@ impl Plan {
         let held = held.filter_map(Task::lease).map(Lease::dead_after);
         let damage = data.iter().find_map(|name| catalog.problem(name, holder));
         let damage = damage.map(|it| {
-            format!("{it}. 'skep volume promote' uses the standby instead, {}", removal(record))
+            let name = argument(&record.name);
+            format!("{it}. 'skep volume promote {name}' uses the standby, {}", removal(record))
         });
         let is_uncopied = |name: &&String| {
             catalog.record(name).is_claimed_on(holder)

@@ -21,7 +21,8 @@ pub fn of_copy(view: &View, name: &str, node: NodeId) -> Option<String> {
         return None;
     }
     let nodes = || view.nodes.iter().map(|(node, _)| node.as_ref());
-    copy_problem(name, view.volumes.get(name)?, nodes().find(|it| it.id == node)?, nodes())
+    let (record, node) = (view.volumes.get(name)?, nodes().find(|it| it.id == node)?);
+    copy_problem(name, record, node, nodes(), view.standbys.iter().any(|it| it.can_replace(name)))
 }
 
 fn of_runs(service: &Service) -> Option<String> {

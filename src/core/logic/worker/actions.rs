@@ -161,7 +161,8 @@ impl Worker {
                 task_machine.status.pid = 0;
             }
             Outcome::AwaitsData { name, mismatch } => {
-                let err = mismatch.explain(&name, &self.config.description.hostname);
+                let host = &self.config.description.hostname;
+                let err = mismatch.explain_with(&name, host, self.claims.has_standby(&name));
                 task_machine.host = HostState::Partial;
                 task_machine.schedule_retry_within(now, DATA_RETRY_MAX);
                 let state = task_machine.status.state.max(TaskState::Preparing);

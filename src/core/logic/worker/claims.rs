@@ -31,6 +31,10 @@ impl HostClaims {
         self.sent.len() == self.retained.len()
     }
 
+    pub(super) fn has_standby(&self, name: &str) -> bool {
+        self.sent.get(name).is_some_and(|it| it.has_standby)
+    }
+
     pub(super) fn receive(
         &mut self,
         claims: Claims,

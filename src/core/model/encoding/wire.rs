@@ -68,8 +68,6 @@ impl Kind {
     pub const ROUND_COUNTERS: Self = Self(114);
     /// What the holder has reported with a standby's last round.
     pub const ROUND_ORIGIN: Self = Self(115);
-    /// A container that a user has stopped on its node.
-    pub const LOCAL_STOP: Self = Self(116);
     /// The latest move of one volume from or to this node.
     pub const VOLUME_TRANSFER: Self = Self(97);
     /// Names of the volumes that a task uses.

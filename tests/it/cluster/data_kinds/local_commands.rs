@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::fixture::{PI1, PI2, Site};
 use crate::budgets::time_budget;
+use crate::node::Node;
 
 const STATES: &str = "compose ps -a --format {{.Service}}:{{.State}}";
 const COUNTS_STARTS: &str = "command: [sh, -c, 'echo started | tee -a /starts; exec sleep 1000']";
@@ -109,4 +110,45 @@ fn a_worker_names_the_services_that_it_does_not_run() {
     assert!(site.fails("compose stop db").contains("db has no container on this node"));
     site.manager = PI1;
     assert_eq!(site.run(STATES).out, "db:running\nweb:running\n");
+
+    // Each move leaves a container behind.
+    site.run("compose move --force pi2");
+    site.run("compose move --force pi1");
+    site.manager = PI2;
+    site.wait_for_output(STATES, "");
+    assert!(site.fails("compose restart db").contains("db has no container on this node"));
+    assert!(site.fails("stop app-db-1").contains("has moved to another node"));
+}
+
+#[test]
+fn a_service_that_waits_for_a_leader_shows_its_log_and_can_be_stopped() {
+    let mut site = Site::new(2);
+    site.promote_second();
+    let service = |script| {
+        format!("db: image: plain, volumes: ['data:/data'], command: [sh, -c, '{script}']")
+    };
+    for script in ["echo old; exec sleep 1000", "echo new; exec sleep 1000"] {
+        site.compose_file(&[service(script)]);
+        site.run("compose up -d");
+    }
+    site.run("compose standby add");
+    site.lose(PI1);
+    site.lose(PI2);
+    site.boot(PI1);
+    site.node().wait("db waits", || site.try_run("compose ps").out.find("waits for a leader"));
+    assert_eq!(site.run("compose logs").out, "db-1  | new\n");
+    assert!(site.fails("compose start").contains("run 'skep takeover' on the remaining one"));
+    site.run("compose stop");
+    site.boot(PI2);
+    site.node().wait("the stop is shown", || site.try_run(STATES).err.find("stopped on pi1"));
+}
+
+#[test]
+fn a_worker_with_a_full_disk_stops_its_containers() {
+    let mut site = Site::from_nodes(vec![Node::start(), Node::start_on_small_disk(100 << 20)]);
+    deploy(&site, PI2);
+    site.manager = PI2;
+    site.node().fill_disk(&site.node().data_root().join("ballast"));
+    site.run("compose stop");
+    assert_eq!(site.run("ps -q").out, "");
 }

@@ -62,7 +62,12 @@ fn restore_old_card(managers: usize, holder: usize) -> (Site, String) {
 fn the_user_continues_from_the_newer_copy() {
     for (managers, holder) in [(1, PI1), (2, PI1)] {
         let (site, alarm) = restore_old_card(managers, holder);
-        assert!(site.fails("compose move --force pi2").contains(ALARM));
+        for command in ["compose move --force pi2", "compose backup ../backup"] {
+            assert!(site.fails(command).contains(ALARM), "{command}");
+        }
+        for command in ["compose ps", "compose up -d"] {
+            assert!(site.run(command).err.contains(ALARM), "{command}");
+        }
         let promote = alarm.split("'skep ").find(|it| it.starts_with("volume promote")).unwrap();
         site.run(promote.split('\'').next().unwrap());
         site.assert_all_serve(PI2, "second");
@@ -81,7 +86,32 @@ fn the_user_keeps_the_older_files_of_a_worker() {
     let commands = format!("volume release{}", commands.split('\'').next().unwrap());
     let commands = Vec::from_iter(commands.split(" && skep "));
     assert_eq!(commands.len(), KINDS.len(), "{alarm}");
-    commands.into_iter().for_each(|it| _ = site.run(it));
+    let question = site.run(commands[0]).out;
+    assert!(question.contains("The newer copy on pi1 is replaced"), "{question}");
+    commands[1..].iter().for_each(|it| _ = site.run(it));
     site.wait_for_copy(PI1, "first");
     assert!(site.run("volume history app_data").out.contains("replaced"));
+}
+
+#[test]
+fn an_image_from_before_the_project_leads_to_the_standby() {
+    let mut site = Site::new(2);
+    site.compose_file(&["db: image: plain, volumes: ['data:/data']"]);
+    site.lose(PI2);
+    let data = site.cluster.nodes[PI2].dir.join("data");
+    copy_tree(&data, &data.with_extension("image"));
+    site.boot(PI2);
+    site.cluster.wait_state(PI1, PI2, "ready");
+    site.run("compose up -d");
+    site.run("compose exec -T db sh -c 'echo first >/data/rows'");
+    site.run("compose move --force pi2");
+    site.run("compose standby add");
+    site.lose(PI2);
+    copy_tree(&data.with_extension("image"), &data);
+    site.boot(PI2);
+    let find = || Some(site.problems()).filter(|it| it.contains("is no longer on pi2"));
+    let problems = site.node().wait("the report", find);
+    assert!(!problems.contains("volume release"), "{problems}");
+    site.run(&site.remedy(&problems, "volume promote", "app_data"));
+    site.wait_for_output("compose exec -T db cat /data/rows", "first\n");
 }

@@ -68,6 +68,8 @@ fn each_of_two_managers_takes_over_in_turn() {
     site.lose(PI2);
     let output = take_over(&site, "--force </dev/null");
     site.assert_all_serve(PI1, "second");
+    assert!(output.contains("'skep compose -p app move pi2'"), "{output}");
+    assert!(!site.run("takeover").out.contains("compose -p app move"), "no data has moved");
     site.run(&site.remedy(&output, "node rm", "pi2"));
 }
 

@@ -17,6 +17,7 @@ use crate::cli::commands::compose::lifecycle;
 use crate::cli::context::Context;
 use crate::cli::deploy::apply::{project_files, stop};
 use crate::cli::deploy::cluster;
+use crate::cli::deploy::cluster::older_disk;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::select::load_stack;
@@ -74,6 +75,9 @@ pub(in crate::cli::commands::compose) fn run(
         )));
     }
     project_files::check_folder(name, &stored, &state, "", ctx)?;
+    if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
+        return Err(plain(format!("no backup was written, because of {problem}")));
+    }
     let target = absolute(&args.folder)?;
     let mut content = Content::new(args, name, &stored, &state, &target, ctx)?;
     content.add_images(&services, ctx)?;

@@ -126,8 +126,6 @@ impl Planner<'_> {
                 && self.status(path, node).is_some_and(|it| !it.exists)
             {
                 let has_standby = catalog.standbys().iter().any(|it| it.can_replace(path));
-                let standby =
-                    has_standby.then(|| format!(". Or {}", catalog.relocation(path, node, None)));
                 let other = content.first().map(|it| catalog.node_name(*it)).map(|other| {
                     format!(
                         ". To use the files on {other}, run 'skep volume release --to {other} {}'",
@@ -135,8 +133,8 @@ impl Planner<'_> {
                     )
                 });
                 service.refuse(
-                    &(Mismatch::Missing.explain(path, &host)
-                        + &standby.or(other).unwrap_or_default()),
+                    &(Mismatch::Missing.explain_with(path, &host, has_standby)
+                        + &other.filter(|_| !has_standby).unwrap_or_default()),
                 );
             } else if !is_compared
                 && content.iter().any(|other| *other != node)
