@@ -61,7 +61,32 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
         _ => return Err(plain("--dry-run works only with up, update, create and scale")),
     };
     local::fall_back(&command, ctx)?;
+    if ctx.client.has_local_view() {
+        return dispatch_locally(command, files, ctx);
+    }
     dispatch(command, files, ctx)
+}
+
+fn dispatch_locally(
+    command: ComposeCommand,
+    files: LoadOptions,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let progress = &mut ctx.for_progress();
+    let find = |files, keys: &[String]| Deployed::find(&ctx.client, files, keys);
+    match command {
+        ComposeCommand::Restart(args) => {
+            local::restart(&find(files, &args.services)?, args.timeout, progress)
+        }
+        ComposeCommand::Start(args) => {
+            let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
+            local::start(&find(files, &args.services)?, args.wait, timeout, progress)
+        }
+        ComposeCommand::Stop(args) => {
+            local::stop(&find(files, &args.services)?, args.timeout, progress)
+        }
+        command => dispatch(command, files, ctx),
+    }
 }
 
 fn dry_run(args: Up) -> ComposeCommand {
@@ -86,16 +111,6 @@ fn dispatch(
     let client = &ctx.client.clone();
     let find = |files, keys: &[String]| Deployed::find(client, files, keys);
     match command {
-        ComposeCommand::Restart(args) if client.has_local_view() => {
-            local::restart(&find(files, &args.services)?, args.timeout, progress)
-        }
-        ComposeCommand::Start(args) if client.has_local_view() => {
-            let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
-            local::start(&find(files, &args.services)?, args.wait, timeout, progress)
-        }
-        ComposeCommand::Stop(args) if client.has_local_view() => {
-            local::stop(&find(files, &args.services)?, args.timeout, progress)
-        }
         ComposeCommand::Attach(args) => container::attach(args, files, ctx),
         ComposeCommand::Create(args) => up::run(&up::for_create(args), files, progress),
         ComposeCommand::Events(args) => inspect::events(&args, &find(files, &args.services)?, ctx),

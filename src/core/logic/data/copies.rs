@@ -53,8 +53,8 @@ impl Catalog<'_> {
         match self.move_of(name).filter(|it| it.to == id) {
             Some(_) => newer_copy(name, &self.record(name), node, nodes),
             None => {
-                let has_standby = self.standbys().iter().any(|it| it.can_replace(name));
-                copy_problem(name, &self.record(name), node, nodes, has_standby)
+                let is_protected = self.standbys().iter().any(|it| it.can_replace(name));
+                copy_problem(name, &self.record(name), node, nodes, is_protected)
             }
         }
     }

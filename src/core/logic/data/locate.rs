@@ -273,7 +273,8 @@ fn nodes_with_data(
         let Some(mut problem) = catalog.problem(name, claim.node) else {
             return Ok(vec![claim.node]);
         };
-        if catalog.standbys().iter().any(|it| it.can_replace(name)) {
+        let has_standby = catalog.standbys().iter().any(|it| it.can_replace(name));
+        if has_standby && !problem.contains("'skep volume promote") {
             problem +=
                 &format!(". 'skep volume promote {}' uses its standby instead", argument(name));
         }

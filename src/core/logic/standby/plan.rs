@@ -83,8 +83,13 @@ impl Plan {
         let held = held.filter_map(Task::lease).map(Lease::dead_after);
         let damage = data.iter().find_map(|name| catalog.problem(name, holder));
         let damage = damage.map(|it| {
-            let name = argument(&record.name);
-            format!("{it}. 'skep volume promote {name}' uses the standby, {}", removal(record))
+            let promote =
+                format!("'skep volume promote {}' uses the standby", argument(&record.name));
+            if it.contains("'skep volume promote") {
+                it
+            } else {
+                format!("{it}. {promote}, {}", removal(record))
+            }
         });
         let is_uncopied = |name: &&String| {
             catalog.record(name).is_claimed_on(holder)

@@ -230,7 +230,11 @@ impl Failure {
             Self::Unavailable(node, reason) => {
                 format!("node {} is not available: {}", name(node), printable(reason))
             }
-            Self::Refused(node, _, reason) => format!("node {}: {}", name(node), printable(reason)),
+            Self::Refused(node, _, reason) => {
+                // A node's runtime does not know its name.
+                let reason = reason.replace("--to this node", &format!("--to {}", name(node)));
+                format!("node {}: {}", name(node), printable(reason))
+            }
             Self::Interrupted => "the transfer was interrupted".to_owned(),
         }
     }

@@ -192,9 +192,11 @@ impl Volumes {
                 self.refresh(name)
             };
             let record = self.claims.current.lock();
-            if let Some(Err(mismatch)) =
-                record.claims.get(name).map(|it| it.check(found, &record.removed))
-            {
+            let checked = record.claims.get(name).map(|it| it.check(found, &record.removed));
+            drop(record);
+            if let Some(Err(mismatch)) = checked {
+                let is_gone = is_bind(name) && self.has_lost(name);
+                let mismatch = if is_gone { Mismatch::Missing } else { mismatch };
                 return Err(RuntimeError::WrongData { name: name.clone(), mismatch });
             }
         }

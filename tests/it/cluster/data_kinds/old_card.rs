@@ -7,14 +7,19 @@ use crate::cluster::data_safety::copy_tree;
 const ALARM: &str = "as after a card image was restored";
 
 impl Site {
-    /// Cuts a node's power, and boots it after copying its disk from or to an image.
-    fn copy_card(&mut self, n: usize, from: &str, to: &str) {
-        self.lose(n);
+    /// Boots a node after copying its disk from or to an image.
+    fn copy_disk(&mut self, n: usize, from: &str, to: &str) {
         let dir = self.cluster.nodes[n].dir.clone();
         for tree in ["data", "disk"] {
             copy_tree(&dir.join(format!("{tree}{from}")), &dir.join(format!("{tree}{to}")));
         }
         self.boot(n);
+    }
+
+    /// Does that after a power cut, and waits for the services.
+    fn copy_card(&mut self, n: usize, from: &str, to: &str) {
+        self.lose(n);
+        self.copy_disk(n, from, to);
         self.manager = PI1;
         self.wait_for_output("node ls --format {{.Status}}", "Ready\nReady\n");
         for kind in &KINDS {
@@ -95,23 +100,26 @@ fn the_user_keeps_the_older_files_of_a_worker() {
 
 #[test]
 fn an_image_from_before_the_project_leads_to_the_standby() {
+    restore_card_without("data", "app_data");
+    restore_card_without("./data", "~/app/data");
+}
+
+/// `source` is the data as the file names it.
+fn restore_card_without(source: &str, name: &str) {
     let mut site = Site::new(2);
-    site.compose_file(&["db: image: plain, volumes: ['data:/data']"]);
+    site.compose_file(&[format!("db: image: plain, volumes: ['{source}:/data']")]);
     site.lose(PI2);
-    let data = site.cluster.nodes[PI2].dir.join("data");
-    copy_tree(&data, &data.with_extension("image"));
-    site.boot(PI2);
+    site.copy_disk(PI2, "", ".image");
     site.cluster.wait_state(PI1, PI2, "ready");
     site.run("compose up -d");
     site.run("compose exec -T db sh -c 'echo first >/data/rows'");
     site.run("compose move --force pi2");
     site.run("compose standby add");
     site.lose(PI2);
-    copy_tree(&data.with_extension("image"), &data);
-    site.boot(PI2);
-    let find = || Some(site.problems()).filter(|it| it.contains("is no longer on pi2"));
+    site.copy_disk(PI2, ".image", "");
+    let find = || Some(site.problems()).filter(|it| it.contains("is no longer on"));
     let problems = site.node().wait("the report", find);
     assert!(!problems.contains("volume release"), "{problems}");
-    site.run(&site.remedy(&problems, "volume promote", "app_data"));
+    site.run(&site.remedy(&problems, "volume promote", &site.expand(name)));
     site.wait_for_output("compose exec -T db cat /data/rows", "first\n");
 }

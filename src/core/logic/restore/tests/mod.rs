@@ -410,7 +410,7 @@ fn a_copy_without_a_generation_does_not_release_the_claimed_one() {
         assert_eq!(store.volume("data").released.contains(&NodeId::new(2)), is_released);
         reconnect_with(&mut store, 2, Vec::new(), Some(copy("data", 7, 1)));
         let (record, node) = (store.volume("data"), store.node(NodeId::new(3)).unwrap());
-        let problem = copy_problem("data", &record, node, store.nodes().map(AsRef::as_ref));
+        let problem = copy_problem("data", &record, node, store.nodes().map(AsRef::as_ref), false);
         assert_eq!(problem.is_none(), is_released, "{problem:?}");
     }
 }
@@ -447,7 +447,7 @@ fn a_copy_from_the_lost_history_is_not_outranked_by_later_generations() {
         let mut node = Node::clone(store.node(NodeId::new(2)).unwrap());
         node.description.feature_level = Some(FEATURE_LEVEL);
         let nodes = store.nodes().map(AsRef::as_ref);
-        copy_problem("data", &store.volume("data"), &node, nodes).is_some()
+        copy_problem("data", &store.volume("data"), &node, nodes, false).is_some()
     };
     assert!(has_problem(&[(2, 9), (3, 5)]));
     assert!(!has_problem(&[(2, 10), (3, 5)]), "the lost history had moved on to node 2");

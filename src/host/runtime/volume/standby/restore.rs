@@ -132,7 +132,12 @@ impl Volumes {
     /// Fails unless a round may read this data. A restore can bring a volume's deleted files back.
     pub(super) fn check_sources(&self, data: &[String], reason: Reason) -> Result<(), PassError> {
         if reason != Reason::Restore {
-            return Ok(self.check_claims(data)?);
+            return self.check_claims(data).map_err(|error| match error {
+                RuntimeError::WrongData { name, mismatch } => {
+                    PassError::Failed(mismatch.explain_with(&name, "this node", true))
+                }
+                error => error.into(),
+            });
         }
         data.iter().filter(|it| !self.lacks_only_files(it)).try_for_each(|name| {
             if !is_bind(name) && self.has_lost(name) {
