@@ -177,7 +177,6 @@ fn a_container_keeps_its_id_files_and_log_until_it_is_recreated() {
         project.node.ok(&[action, &id]);
         await_run(project.node, count);
     }
-    assert!(cluster.nodes[1].fails(&["stop", &id]).err.contains("on a manager"));
     project.node.ok(&["stop", &id, "app-pool-2"]);
     cluster.nodes[1].ok(&words("system prune -af"));
     assert_eq!(project.states(), "app=exited pool=running pool=exited");

@@ -114,11 +114,14 @@ fn restore_card_without(source: &str, name: &str) {
     site.run("compose up -d");
     site.run("compose exec -T db sh -c 'echo first >/data/rows'");
     site.run("compose move --force pi2");
-    site.run("compose standby add");
+    site.run("compose standby add --interval 1s");
     site.lose(PI2);
     site.copy_disk(PI2, ".image", "");
-    let find = || Some(site.problems()).filter(|it| it.contains("is no longer on"));
-    let problems = site.node().wait("the report", find);
+    let problems = site.node().wait("the reports of the standby and the service", || {
+        let is_reported = !site.problems().is_empty();
+        let report = site.try_run("check --cluster").out;
+        (is_reported && report.contains("is no longer on")).then_some(report)
+    });
     assert!(!problems.contains("volume release"), "{problems}");
     site.run(&site.remedy(&problems, "volume promote", &site.expand(name)));
     site.wait_for_output("compose exec -T db cat /data/rows", "first\n");
