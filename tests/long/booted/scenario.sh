@@ -12,7 +12,8 @@ writer_pid=
 substitute() {
   local text=${1//\~\/shop//mnt/ssd/shop}
   text=${text//'https://hc.example.net'/$receiver}
-  printf '%s\n' "${text//'32 4 * * * root'/*/2 * * * * root}"
+  # The update runs once, in two minutes. A second run would report that the first is in progress.
+  printf '%s\n' "${text//'32 4 * * * root'/$(date --utc --date '2 minutes' '+%-M %-H') * * * root}"
 }
 
 # Like `eventually`, with time for an emulated processor.
@@ -213,8 +214,6 @@ cut_power_of_both() {
   in_time "the cluster is healthy" yes is_healthy pi2
 }
 
-first_update_report() { grep -oE '^/UPDATE/[0-9]+' "$work/reports" | sed -n 1p; }
-
 update_from_cron() {
   python3 tests/long/guides/lib/receiver.py "$router" 8080 >"$work/reports" 2>"$work/receiver.log" &
   server_pids+=($!)
@@ -225,8 +224,8 @@ update_from_cron() {
   save_block root@pi2 /usr/local/sbin/report 'status=$?'
   as root@pi2 'chmod +x /usr/local/sbin/report'
   save_block root@pi2 /etc/cron.d/skep 'PATH='
-  in_time "cron reports the update" /UPDATE/0 first_update_report
-  as root@pi2 'rm /etc/cron.d/skep'
+  WAIT_SECONDS=600 wait_for "the report of the update" grep ^/UPDATE/ "$work/reports"
+  grep '^/UPDATE/0 .*Updated service' "$work/reports" || die "the update has failed: $(<"$work/reports")"
   skep_on pi2 compose -p shop exec -T db sh -c '[ -e /newer ]' || die "the database has its old image: $(<"$work/reports")"
   check_rows pi2
   in_time "the cluster is healthy" yes is_healthy pi2
