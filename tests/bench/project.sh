@@ -124,7 +124,7 @@ YAML
   start=$SECONDS number=$(field Number)
   while ((SECONDS - start < duration)); do
     sleep 1
-    status_is State Current || behind=$((behind + 1))
+    status_is State current || behind=$((behind + 1))
     [ "$(field Number)" != "$number" ] || continue
     number=$(field Number)
     pauses+=($(($(field Pause) / 1000000)))
