@@ -144,7 +144,7 @@ impl<R: Read> Body<R> {
 
     /// Appends one read to `input` and returns its length.
     fn fill(&mut self) -> io::Result<usize> {
-        let mut buffer = [0; 8 << 10];
+        let mut buffer = [0; 32 << 10];
         let read = self.reader.read(&mut buffer)?;
         self.input.extend_from_slice(&buffer[..read]);
         Ok(read)

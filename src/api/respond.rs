@@ -146,6 +146,8 @@ const fn reason(status: u16) -> &'static str {
 pub struct StreamWriter {
     inner: Box<dyn Write + Send>,
     chunked: bool,
+    /// Is reused, because musl maps and unmaps a large allocation each time.
+    buffer: Vec<u8>,
 }
 
 impl StreamWriter {
@@ -170,7 +172,7 @@ impl StreamWriter {
         head.push_str("\r\n");
         inner.write_all(head.as_bytes())?;
         inner.flush()?;
-        Ok(Self { inner, chunked })
+        Ok(Self { inner, chunked, buffer: Vec::new() })
     }
 
     /// Sends the terminating chunk. Without it, the client treats the body as truncated.
@@ -193,24 +195,31 @@ impl StreamWriter {
         text.extend(b"\r\n");
         self.write_all(&text)
     }
+
+    /// Sends the parts as one chunk.
+    ///
+    /// # Errors
+    /// If the client disconnected.
+    pub(crate) fn write_parts(&mut self, parts: &[&[u8]]) -> io::Result<()> {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        // An empty chunk would terminate the body.
+        let is_chunk = self.chunked && length > 0;
+        self.buffer.clear();
+        if is_chunk {
+            write!(self.buffer, "{length:x}\r\n")?;
+        }
+        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
+        if is_chunk {
+            self.buffer.extend(b"\r\n");
+        }
+        self.inner.write_all(&self.buffer)?;
+        self.inner.flush()
+    }
 }
 
 impl Write for StreamWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if bytes.is_empty() {
-            // An empty chunk would terminate the body.
-            return Ok(0);
-        }
-        if self.chunked {
-            let mut chunk = format!("{:x}\r\n", bytes.len()).into_bytes();
-            chunk.extend_from_slice(bytes);
-            chunk.extend(b"\r\n");
-            self.inner.write_all(&chunk)?;
-        } else {
-            self.inner.write_all(bytes)?;
-        }
-        self.inner.flush()?;
-        Ok(bytes.len())
+        self.write_parts(&[bytes]).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

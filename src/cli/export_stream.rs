@@ -22,8 +22,8 @@ impl<R: Read> ExportStream<R> {
         Self { body, frame: Cursor::default(), received: 0, estimate, bar }
     }
 
-    /// `None` at the end of the response.
-    fn read_frame(&mut self) -> io::Result<Option<(StdStream, Vec<u8>)>> {
+    /// Reads the next payload into `payload`. `None` at the end of the response.
+    fn read_frame(&mut self, payload: &mut Vec<u8>) -> io::Result<Option<StdStream>> {
         let mut header = [0; FRAME_HEADER];
         let count = self.body.read(&mut header)?;
         if count == 0 {
@@ -34,9 +34,9 @@ impl<R: Read> ExportStream<R> {
         if length > EXPORT_FRAME_BYTES_MAX {
             return Err(io::Error::other("a frame is too large"));
         }
-        let mut payload = vec![0; length as usize];
-        self.body.read_exact(&mut payload)?;
-        Ok(Some((stream, payload)))
+        payload.resize(length as usize, 0);
+        self.body.read_exact(payload)?;
+        Ok(Some(stream))
     }
 }
 
@@ -47,23 +47,24 @@ impl<R: Read> Read for ExportStream<R> {
             if count > 0 || buffer.is_empty() {
                 return Ok(count);
             }
-            let frame = self.read_frame().map_err(|error| {
+            let mut payload = std::mem::take(&mut self.frame).into_inner();
+            let stream = self.read_frame(&mut payload).map_err(|error| {
                 io::Error::other(format!("lost the connection to the volume's node: {error}"))
             })?;
-            match frame {
+            match stream {
                 // The next archive of the response follows the separator.
-                None | Some((StdStream::Stdin, _)) => return Ok(0),
-                Some((StdStream::Stdout, data)) => {
-                    self.received += data.len() as u64;
-                    self.frame = Cursor::new(data);
+                None | Some(StdStream::Stdin) => return Ok(0),
+                Some(StdStream::Stdout) => {
+                    self.received += payload.len() as u64;
+                    self.frame = Cursor::new(payload);
                     self.bar.set(self.received, self.estimate.map(|it| it.max(self.received)));
                 }
-                Some((StdStream::SystemError, text)) => {
-                    return Err(io::Error::other(String::from_utf8_lossy(&text).into_owned()));
+                Some(StdStream::SystemError) => {
+                    return Err(io::Error::other(String::from_utf8_lossy(&payload).into_owned()));
                 }
-                Some((StdStream::Stderr, text)) => {
+                Some(StdStream::Stderr) => {
                     self.bar.clear();
-                    error_line(&String::from_utf8_lossy(&text)).map_err(io::Error::other)?;
+                    error_line(&String::from_utf8_lossy(&payload)).map_err(io::Error::other)?;
                 }
             }
         }

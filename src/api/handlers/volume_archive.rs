@@ -5,7 +5,7 @@
 //! After an error frame, the archive lacks its end marker. An empty frame of standard input separates
 //! two archives.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -147,7 +147,7 @@ fn io_error(error: io::Error) -> ApiError {
 
 fn write_frame(out: &mut StreamWriter, stream: StdStream, payload: &[u8]) -> io::Result<()> {
     let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
-    out.write_all(&[&stream.header(length), payload].concat())
+    out.write_parts(&[&stream.header(length), payload])
 }
 
 /// `PUT`: replaces the content of a volume that is not empty only if `replace` is set. Responds

@@ -18,6 +18,9 @@ use crate::model::engine::project_backup::{
 
 const BUFFER_BYTES: usize = 256 << 10;
 
+/// After this many bytes, the disk starts to write them, while the next ones arrive.
+const WRITEBACK_BYTES: u64 = 16 << 20;
+
 /// An archive's name has at most this many characters of what it holds.
 const NAME_CHARS_MAX: usize = 80;
 
@@ -31,13 +34,17 @@ pub(super) struct BackupFolder {
 }
 
 /// Counts and checksums what it writes.
-struct Summed<W>(W, crc32fast::Hasher, u64);
+struct Summed<'a>(&'a File, crc32fast::Hasher, u64);
 
-impl<W: Write> Write for Summed<W> {
+impl Write for Summed<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.0.write(bytes)?;
         self.1.update(&bytes[..count]);
         self.2 += count as u64;
+        // The advice also keeps the archive from evicting the services' cached files.
+        if self.2 % WRITEBACK_BYTES < count as u64 {
+            rustix::fs::fadvise(self.0, 0, None, rustix::fs::Advice::DontNeed).unwrap_or_default();
+        }
         Ok(count)
     }
 
