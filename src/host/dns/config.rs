@@ -22,6 +22,8 @@ pub(super) struct Config {
     pub(super) timeout: Duration,
     pub(super) attempts: u8,
     pub(super) uses_tcp: bool,
+    /// `options edns0`: a response over UDP may exceed 512 bytes.
+    pub(super) uses_edns: bool,
 }
 
 impl Config {
@@ -57,6 +59,7 @@ impl Config {
             timeout: Duration::from_secs(number("timeout:").unwrap_or(5).clamp(1, 30).into()),
             attempts: number("attempts:").unwrap_or(2).clamp(1, 5),
             uses_tcp: options.contains(&"use-vc"),
+            uses_edns: options.contains(&"edns0"),
         }
     }
 

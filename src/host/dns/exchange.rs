@@ -8,13 +8,14 @@ use async_io::{Async, Timer};
 use smol::future::{or, yield_now};
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::config::Config;
 use super::message::{self, FLAG_RECURSION_DESIRED, Reply};
 use crate::host::os::entropy;
 
 /// Shorter than a server's head start, so that one lost packet does not change who answers.
 const RESEND_INTERVAL: Duration = Duration::from_millis(700);
 
-/// A longer datagram is cut off. A correct server sends at most 512 bytes.
+/// A longer datagram is cut off. A correct server sends at most 1,200 bytes.
 const DATAGRAM_BYTES_MAX: usize = 4_096;
 
 /// Returns no addresses if the server says that there are none. The caller sets the timeout.
@@ -22,11 +23,15 @@ pub(super) async fn ask(
     server: SocketAddr,
     name: &[u8],
     kind: u16,
-    uses_tcp: bool,
+    config: &Config,
 ) -> io::Result<Vec<IpAddr>> {
     let id = u16::from_ne_bytes(entropy::bytes()?);
     let query = message::encode_query(id, FLAG_RECURSION_DESIRED, name, kind);
-    let mut reply = if uses_tcp { None } else { Some(over_udp(server, &query).await?) };
+    let mut reply = None;
+    if !config.uses_tcp {
+        let sent = if config.uses_edns { message::with_edns(&query) } else { query.clone() };
+        reply = Some(over_udp(server, &sent, &query).await?);
+    }
     if matches!(reply, None | Some(Reply::Truncated)) {
         reply = over_tcp(server, &query).await?;
     }
@@ -46,11 +51,11 @@ pub(super) fn connect_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-async fn over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Reply> {
+async fn over_udp(server: SocketAddr, sent: &[u8], query: &[u8]) -> io::Result<Reply> {
     let socket = Async::new(connect_udp(server)?)?;
     let send = async {
         loop {
-            socket.send(query).await?;
+            socket.send(sent).await?;
             Timer::after(RESEND_INTERVAL).await;
         }
     };

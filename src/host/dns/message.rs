@@ -63,6 +63,14 @@ pub(super) fn encode_query(id: u16, flags: u16, name: &[u8], kind: u16) -> Vec<u
     [header.as_flattened(), name, &kind.to_be_bytes(), &CLASS_IN.to_be_bytes()].concat()
 }
 
+/// Adds an OPT record to a query, which accepts a datagram of 1,200 bytes, as glibc's does.
+pub(super) fn with_edns(query: &[u8]) -> Vec<u8> {
+    let [high, low] = 1_200_u16.to_be_bytes();
+    let mut packet = [query, &[0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]].concat();
+    packet[HEADER_BYTES - 1] = 1;
+    packet
+}
+
 /// Parses any bytes. `None` unless they are a well-formed, successful response.
 #[must_use]
 pub fn parse_response(packet: &[u8]) -> Option<Response> {
@@ -164,6 +172,14 @@ mod tests {
         \xc0\x0c\0\x01\x80\x01\0\0\0\x0a\0\x04\x0a\x09\0\x01\
         \xc0\x0c\0\x10\0\x01\0\0\0\x0a\0\x01\0\
         \x03nas\xc0\x10\0\x1c\0\x01\0\0\0\x0a\0\x10\xfd\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x07";
+
+    #[test]
+    fn an_edns_query_has_one_additional_record() {
+        let query = encode_query(1, 0, b"\x01a\0", A);
+        let expected =
+            b"\0\x01\0\0\0\x01\0\0\0\0\0\x01\x01a\0\0\x01\0\x01\0\0\x29\x04\xb0\0\0\0\0\0\0";
+        assert_eq!(with_edns(&query), expected);
+    }
 
     #[test]
     fn parses_addresses_with_compressed_names() {

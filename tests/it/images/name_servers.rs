@@ -17,7 +17,7 @@ use crate::install::script;
 use crate::node::quoted_skep;
 
 const RESOLV_CONF: &str = "nameserver 127.0.0.51\nnameserver 127.0.0.52\nnameserver 127.0.0.53\n\
-                           search test\noptions timeout:30\n";
+                           search test\noptions timeout:30 edns0\n";
 
 /// Starts the servers in this thread's network namespace. Only the second knows `hub.test`, and it
 /// denies the name for IPv6. Returns the socket of the silent one.
@@ -26,8 +26,10 @@ fn start_name_servers(ip: [u8; 4]) -> UdpSocket {
         let (socket, mut query) = (UdpSocket::bind(address).unwrap(), [0; 512]);
         thread::spawn(move || {
             while let Ok((length, client)) = socket.recv_from(&mut query) {
-                let mut response = query[..length].to_vec();
-                response[2..4].copy_from_slice(&[0x81, 0x83]);
+                // Only a query with an OPT record gets a whole response, and TCP is closed.
+                let has_edns = std::mem::take(&mut query[11]) == 1;
+                let mut response = query[..length - if has_edns { 11 } else { 0 }].to_vec();
+                response[2..4].copy_from_slice(&[if has_edns { 0x81 } else { 0x83 }, 0x83]);
                 if knows && response.ends_with(b"\x03hub\x04test\0\0\x01\0\x01") {
                     (response[3], response[7]) = (0x80, 1);
                     response.extend(b"\xc0\x0c\0\x01\0\x01\0\0\0\x0a\0\x04".iter().chain(&ip));
