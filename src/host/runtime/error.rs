@@ -7,9 +7,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// How to get a newer runc. A distribution's own package may never reach a fixed release.
-pub(super) const RUNC_ADVICE: &str = "if your distribution has no newer package, install a \
-    release from https://github.com/opencontainers/runc/releases as /usr/local/sbin/runc, and \
-    restart skep";
+pub(super) fn runc_advice() -> &'static str {
+    let system = nix::sys::utsname::uname();
+    advice_for(&system.map(|it| it.machine().to_string_lossy().into_owned()).unwrap_or_default())
+}
+
+/// runc's own binaries need at least ARMv7.
+fn advice_for(machine: &str) -> &'static str {
+    if machine.starts_with("armv6") {
+        return "upgrade the package runc, or the distribution, and restart skep";
+    }
+    "if your distribution has no newer package, install a release from \
+     https://github.com/opencontainers/runc/releases as /usr/local/sbin/runc, and restart skep"
+}
 
 /// A container runtime error.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +34,7 @@ pub enum RuntimeError {
     #[error("cannot run {path:?} (install the package runc)")]
     NoRunc { path: PathBuf, source: io::Error },
     /// runc is too old.
-    #[error("runc {found} is too old: {minimum} or newer is needed ({RUNC_ADVICE})")]
+    #[error("runc {found} is too old: {minimum} or newer is needed ({})", runc_advice())]
     OldRunc {
         /// The version that `runc --version` reported.
         found: String,
@@ -147,5 +157,18 @@ impl<T> IoContext<T> for io::Result<T> {
 impl<T> IoContext<T> for nix::Result<T> {
     fn context(self, operation: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError> {
         self.map_err(io::Error::from).context(operation, path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_armv6_node_is_not_sent_to_the_release_binaries() {
+        assert_eq!(
+            ["armv6l", "armv7l"].map(|it| advice_for(it).contains("releases")),
+            [false, true]
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 
-use super::error::{IoContext, RUNC_ADVICE, RuntimeError};
+use super::error::{IoContext, RuntimeError, runc_advice};
 use super::prepare::PATH;
 use crate::host::os::child::{self, ChildError};
 
@@ -100,9 +100,10 @@ impl RuncVersion {
         // The version does not show backported fixes, nor always that a distribution built it.
         Some(format!(
             "runc {} has known container escape vulnerabilities ({}) unless its package's changelog \
-             lists them as fixed: {RUNC_ADVICE}",
+             lists them as fixed: {}",
             self.text,
-            names.join(", ")
+            names.join(", "),
+            runc_advice()
         ))
     }
 }
