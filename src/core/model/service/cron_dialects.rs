@@ -69,7 +69,7 @@ fn every(interval: &str) -> Option<String> {
     }
 }
 
-/// Lists the values of each range that wraps around, such as `22-6`.
+/// Lists the values of each range that wraps around, such as `22-6`. Completes `0/15` to `0-59/15`.
 fn expand_ranges(fields: &[&str]) -> String {
     let field = |(text, (low, high, names)): (&&str, (usize, usize, &str))| {
         let value = |word: &str| {
@@ -78,6 +78,9 @@ fn expand_ranges(fields: &[&str]) -> String {
         };
         let expand = |item: &str| {
             let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+            if let Some(first) = value(range).filter(|_| item.contains('/')) {
+                return Some(format!("{first}-{high}/{step}"));
+            }
             let (first, last) = range.split_once('-')?;
             let (first, last) = (value(first)?, value(last)?);
             let step = step.parse().ok().filter(|step| *step > 0 && first > last)?;
@@ -101,6 +104,7 @@ mod tests {
             ("0 0 3 * * *", "0 3 * * *", ""),
             ("CRON_TZ=Asia/Tokyo 0 3 * * *", "0 3 * * *", "Asia/Tokyo"),
             ("TZ=UTC @midnight", "@daily", "UTC"),
+            ("0/15 2/6 * feb/3 *", "0-59/15 2-23/6 * 2-12/3 *", ""),
             ("@every 15m", "*/15 * * * *", ""),
             ("@every 6h", "0 */6 * * *", ""),
             ("@every 1d", "@daily", ""),
