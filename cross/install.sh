@@ -91,7 +91,7 @@ choose_file() {
   for format in $formats; do
     suffix=.$format
     [ "$format" != binary ] || suffix=
-    grep -E "^[0-9a-f]{64}  skep-[0-9A-Za-z.+-]+-$target$suffix\$" "$work/SHA256SUMS" >"$work/sum" || continue
+    tr -d '\r' <"$work/SHA256SUMS" | grep -E "^[0-9a-f]{64}  skep-[0-9A-Za-z.+-]+-$target$suffix\$" >"$work/sum" || continue
     [ "$(wc -l <"$work/sum")" -eq 1 ] || die "$release/SHA256SUMS lists several versions: use one folder per release"
     read -r expected file <"$work/sum"
     if is_url || [ -f "$release/$file" ]; then return; fi

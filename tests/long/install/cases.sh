@@ -264,7 +264,9 @@ check_downloads() {
   assert_removed
 
   download "$v1.deb"
+  sed -i 's/$/\r/' downloads/SHA256SUMS
   prints 'as /usr/bin/skep' install_download
+  getent group skep >/dev/null || die "the package has not created the group skep"
   download "$v2" "$v2.tar.gz"
   fails_with "download ${v2#*/}.deb into" install_download
   download v2/skep-* all/skep-*
