@@ -1,5 +1,7 @@
 //! Converts networks to Engine API JSON.
 
+use serde::{Deserialize, Serialize};
+
 use super::as_written;
 use crate::base::collections::BTreeMap;
 use crate::base::id::NetworkId;
@@ -13,6 +15,15 @@ use crate::model::task::{Address, Task, TaskState};
 /// The only driver.
 pub(crate) const DRIVER: &str = "overlay";
 
+/// The settings of a request that only have to read back. Earlier releases read it as an `IPAM`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Written {
+    pub options: Labels,
+    /// Tools replace a network that reads back with another driver.
+    pub is_bridge: bool,
+}
+
 /// Whether `name_or_id` is the name or ID of the host network.
 #[must_use]
 pub(crate) fn is_host(name_or_id: &str) -> bool {
@@ -22,9 +33,11 @@ pub(crate) fn is_host(name_or_id: &str) -> bool {
 /// An entry of the network list.
 #[must_use]
 pub(crate) fn network(network: &Network) -> json::NetworkResource {
+    let Written { options, is_bridge } =
+        as_written::restore(Written::default(), &network.as_written);
     // In Docker, the gateway bridge is a node-local network.
-    let (scope, driver) =
-        if network.name == GWBRIDGE { ("local", "bridge") } else { ("swarm", DRIVER) };
+    let scope = if network.name == GWBRIDGE { "local" } else { "swarm" };
+    let driver = if is_bridge || network.name == GWBRIDGE { "bridge" } else { DRIVER };
     json::NetworkResource {
         name: network.name.clone(),
         id: network.id.to_string(),
@@ -32,11 +45,7 @@ pub(crate) fn network(network: &Network) -> json::NetworkResource {
         scope: scope.to_owned(),
         driver: driver.to_owned(),
         enable_ipv4: true,
-        ipam: json::Ipam {
-            driver: "default".to_owned(),
-            config: vec![ipam(network)],
-            ..as_written::restore(json::Ipam::default(), &network.as_written)
-        },
+        ipam: json::Ipam { driver: "default".to_owned(), config: vec![ipam(network)], options },
         internal: network.internal,
         attachable: network.attachable,
         ingress: network.ingress,

@@ -2,7 +2,7 @@
 
 use super::prune::{self, PruneFilter};
 use crate::api::convert::as_written;
-use crate::api::convert::network::{DRIVER, detailed, network};
+use crate::api::convert::network::{DRIVER, Written, detailed, network};
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::request::ApiRequest;
@@ -81,6 +81,7 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     let options = body.ipam.as_ref().map(|ipam| ipam.options.clone()).unwrap_or_default();
     let has_ipv6 =
         body.enable_ipv6 == Some(true) || body.ipam.iter().flat_map(|it| &it.config).any(is_ipv6);
+    let is_bridge = body.driver == "bridge";
     let mut spec = parse_spec(body)?;
     let (name, view) = (&spec.name, engine.view()?);
     if view.networks.iter().any(|network| network.name == *name) {
@@ -94,8 +95,8 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         has_ipv6.then(|| "containers have IPv4 only, so no IPv6 setting applies".to_owned()),
     );
     let warning = warnings.join("; ");
-    let written = json::Ipam { options, ..json::Ipam::default() };
-    spec.as_written = as_written::record(&view, &written, &json::Ipam::default());
+    let written = Written { options, is_bridge };
+    spec.as_written = as_written::record(&view, &written, &Written::default());
     match engine.command(Command::CreateNetwork(Box::new(spec)))? {
         Done::Created { id } => {
             let response = json::NetworkCreated { id: id.to_string(), warning };
