@@ -17,6 +17,7 @@ use super::storage::node_files;
 use super::storage::stale_images::StaleImages;
 use super::storage::writer::StateWriter;
 use crate::base::io_error::if_exists;
+use crate::base::sync::Mutex;
 use crate::host::dataplane::DataplaneConfig;
 use crate::host::disk::layout::{DataRoot, ExecRoot};
 use crate::host::disk::lock::RootLock;
@@ -27,13 +28,16 @@ use crate::host::os::failpoint::{self, NoSuchPoint};
 use crate::host::os::{cgroup_home, entropy};
 use crate::host::runtime::{Runtime, RuntimeConfig};
 use crate::host::secrets::sealed_copies::SealedCopies;
+use crate::logic::worker::io::RefusedPort;
 use crate::model::protocol::peer::ManagerAddress;
 
 /// Timeout for the proxy to start or to apply a routing table.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Tries the refused ports again, and returns those that remain.
+pub(crate) type Rebind = Arc<dyn Fn() -> Option<Vec<RefusedPort>> + Send + Sync>;
+
 /// The image store, container runtime, network and directories of this host.
-#[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) info: HostInfo,
     /// The keys of the configuration file that have no effect.
@@ -48,6 +52,8 @@ pub(crate) struct Host {
     pub(crate) state_writer: StateWriter,
     pub(crate) sealed: Arc<SealedCopies>,
     pub(crate) proxy_config: DataplaneConfig,
+    /// Is set once a worker has started.
+    pub(crate) rebind: Mutex<Option<Rebind>>,
     pub(crate) clock: Clock,
     pub(crate) event_log: Arc<EventLog>,
     /// Whether this process found an identity at startup or created one, and so owns the swarm
@@ -56,6 +62,8 @@ pub(crate) struct Host {
     // Held for the whole life of the process.
     _locks: [RootLock; 2],
 }
+
+impl_debug!(Host { info, .. });
 
 impl Host {
     /// Locks the data and exec roots and opens the host components.
@@ -105,6 +113,7 @@ impl Host {
         };
         Ok(Self {
             info,
+            rebind: Mutex::default(),
             config_warnings: config.warnings.clone(),
             fetcher: Arc::new(Fetcher::new(Arc::clone(&images), data.images())),
             images,

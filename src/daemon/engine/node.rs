@@ -107,16 +107,16 @@ impl LocalNode for Handle {
     }
 
     fn warnings(&self) -> Vec<Warning> {
-        let refused = self.shared.refused_ports.read();
+        let refused = self.shared.refused_ports.read().clone();
+        // The user may just have freed a port.
+        let rebind = self.shared.host.rebind.lock().clone().filter(|_| !refused.is_empty());
+        let refused = rebind.and_then(|rebind| rebind()).unwrap_or(refused);
         let ports = refused.iter().map(|RefusedPort { key, reason }| Warning {
             kind: KIND_PORT.to_owned(),
             text: format!("port {key} is not published on this node: {reason}"),
             port: ListenKey::any(key.port, key.protocol).to_string(),
             ..Warning::default()
         });
-        // Releases the lock, which the event loop needs, before the slow calls below.
-        let ports: Vec<Warning> = ports.collect();
-        drop(refused);
         let refusal = self.shared.session_rejection.read().clone();
         let disk = self.shared.host.images.disk_space().ok().and_then(image_gc::warning);
         let network = self.shared.host.net.warnings();

@@ -102,6 +102,7 @@ impl LocalWorker {
         let proxy =
             ProxyClient::start(host.proxy_config.clone(), Arc::clone(&host.net), events.clone())
                 .or_fatal("cannot start the proxy thread")?;
+        *host.rebind.lock() = Some(proxy.rebinder());
         let host_watch = Arc::clone(&runner.host_settings)
             .watch(proxy.address_notifier())
             .or_fatal("cannot start the thread that watches the host")?;

@@ -19,6 +19,7 @@ use super::ExecutorEvent;
 use super::shared_ports::SharedPorts;
 use crate::base::collections::BTreeSet;
 use crate::base::error_chain;
+use crate::daemon::host::Rebind;
 use crate::daemon::sink::Sink;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
 use crate::host::net::Net;
@@ -36,6 +37,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// A proxy that ran this long is restarted without backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
+const REBIND_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// A message to the thread.
 #[derive(Debug)]
 enum ProxyRequest {
@@ -46,6 +49,8 @@ enum ProxyRequest {
     Identity(Identity),
     /// The host's addresses may have changed.
     AddressesChanged,
+    /// Try the refused ports again, and respond with those that remain.
+    Rebind(Sender<Vec<RefusedPort>>),
     /// The proxy with this process id exited.
     Exited(u32),
     Stop,
@@ -118,6 +123,17 @@ impl ProxyClient {
         }
     }
 
+    /// Returns a function that tries the refused ports again. Its result has those that remain, and
+    /// is `None` if the thread does not respond in time.
+    pub(crate) fn rebinder(&self) -> Rebind {
+        let requests = self.requests.clone();
+        Arc::new(move || {
+            let (reply_tx, reply) = channel();
+            requests.send(ProxyRequest::Rebind(reply_tx)).ok()?;
+            reply.recv_timeout(REBIND_TIMEOUT).ok()
+        })
+    }
+
     /// Stops the thread. The proxy keeps running with its last table.
     pub(crate) fn stop(self) {
         if self.requests.send(ProxyRequest::Stop).is_err() || self.thread.join().is_err() {
@@ -163,7 +179,7 @@ impl ProxyClientThread {
             if retry_due && self.retry_at.is_none() {
                 return;
             }
-            let (mut next, mut changed) = (first, retry_due);
+            let (mut next, mut changed, mut waiting) = (first, retry_due, Vec::new());
             while let Some(request) = next {
                 match request {
                     ProxyRequest::Stop => return,
@@ -177,6 +193,12 @@ impl ProxyClientThread {
                         }
                     }
                     ProxyRequest::Exited(_) => {}
+                    // A proxy that fails to start keeps its backoff.
+                    ProxyRequest::Rebind(_) if self.dataplane.is_none() => {}
+                    ProxyRequest::Rebind(reply_tx) => {
+                        waiting.push(reply_tx);
+                        changed = true;
+                    }
                     ProxyRequest::AddressesChanged => {
                         changed |= self.shared_ports.is_active() && self.dataplane.is_some();
                     }
@@ -195,6 +217,7 @@ impl ProxyClientThread {
             }
             if changed {
                 let refused = self.apply();
+                waiting.iter().for_each(|it| it.send(refused.clone()).unwrap_or_default());
                 let event = ExecutorEvent::RoutesApplied { generation: self.generation, refused };
                 if !self.events.send_blocking(event) {
                     return;
