@@ -41,7 +41,8 @@ fn main() -> ExitCode {
     // Dispatch init and the shim first, because they start once per container.
     let mut raw = std::env::args_os();
     let name = raw.next().unwrap_or_default();
-    if Path::new(&name).file_name().is_some_and(|name| name == "docker-init") {
+    let name = Path::new(&name).file_name().unwrap_or_default();
+    if name == "docker-init" {
         return skep::shim::init::run(raw);
     }
     let raw: Vec<OsString> = raw.collect();
@@ -89,7 +90,7 @@ fn main() -> ExitCode {
                 run_daemon,
                 run_demo: skep::demo::run,
             };
-            cli::run(args, hooks)
+            cli::run(args, name == "docker", hooks)
         }
     }
 }

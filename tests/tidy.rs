@@ -73,8 +73,10 @@ const CLI_LAYERS: &[&str] = &[
     "embedded",
     "hooks",
     "json",
-    "text",
     "error",
+    "message",
+    "board",
+    "text",
     "defaults",
 ];
 
@@ -91,6 +93,7 @@ const PLAN_LAYERS: &[&str] = &[
     "order",
     "owners",
     "resources",
+    "names",
     "services",
     "update_state",
     "variants",
@@ -99,8 +102,18 @@ const PLAN_LAYERS: &[&str] = &[
     "payloads",
 ];
 
-const APPLY_LAYERS: &[&str] =
-    &["addresses", "rollout", "stop", "volumes", "standbys", "project_files", "files", "hooks"];
+const APPLY_LAYERS: &[&str] = &[
+    "addresses",
+    "rollout",
+    "display",
+    "replacement",
+    "stop",
+    "volumes",
+    "standbys",
+    "project_files",
+    "files",
+    "hooks",
+];
 
 const COMPOSE_LAYERS: &[&str] = &[
     "backup",

@@ -6,8 +6,10 @@
 use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
+use super::board::{self, Mark};
 use super::client::Client;
 use super::error::{CliError, error_line, written};
+use super::message::with_own_names;
 use crate::base::escape;
 
 /// Default width when there is no terminal.
@@ -60,6 +62,8 @@ pub struct Context {
     pub(crate) progress: Destination,
     /// Whether the output is a terminal.
     pub is_terminal: bool,
+    /// The rows of the board that show the progress of a pull.
+    pub(crate) pull_rows: Vec<String>,
 }
 
 impl Context {
@@ -77,6 +81,7 @@ impl Context {
             out: BufWriter::new(out),
             destination: Destination::Stdout,
             progress: Destination::Stderr,
+            pull_rows: Vec::new(),
         }
     }
 
@@ -86,9 +91,34 @@ impl Context {
     }
 
     pub(crate) fn redirected(&self, destination: Destination) -> Self {
-        let is_terminal = destination == Destination::Stderr && io::stderr().is_terminal();
+        let is_terminal = destination == Destination::Stderr && board::is_live();
         let context = Self::with_client(self.client.clone());
         Self { destination, progress: destination, is_terminal, ..context }
+    }
+
+    /// A context for a pull. With a board, the pull shows only in the rows of these services.
+    pub(crate) fn for_pull(&self, rows: Vec<String>) -> Self {
+        rows.iter().for_each(|name| self.show(name, Mark::Working, "Pulling"));
+        match self.has_board() {
+            true => Self { pull_rows: rows, ..self.redirected(Destination::Nowhere) },
+            false => self.for_progress(),
+        }
+    }
+
+    pub(crate) fn has_board(&self) -> bool {
+        self.destination == Destination::Stderr && board::is_open()
+    }
+
+    /// Shows the state of a service, if this context has a board.
+    pub(crate) fn show(&self, name: &str, mark: Mark, state: &str) {
+        if self.has_board() {
+            board::set(name, mark, state);
+        }
+    }
+
+    /// Writes a line of progress that a board makes needless.
+    pub(crate) fn print_step(&mut self, text: &str) -> Result<(), CliError> {
+        if self.has_board() { Ok(()) } else { self.print(&format!("{text}\n")) }
     }
 
     /// Writes text to standard output.
@@ -98,8 +128,8 @@ impl Context {
 
     /// Writes a line to standard output.
     pub(crate) fn print_line(&mut self, text: &str) -> Result<(), CliError> {
-        self.print(text)?;
-        self.print("\n")
+        let line = format!("{text}\n");
+        self.print(&if self.is_terminal && board::is_open() { with_own_names(&line) } else { line })
     }
 
     /// Writes bytes to standard output unchanged: container output, or cursor movements.
@@ -109,7 +139,10 @@ impl Context {
             Destination::Stderr => &mut io::stderr(),
             Destination::Nowhere => return Ok(()),
         };
-        written(out.write_all(bytes))
+        if !board::is_open() {
+            return written(out.write_all(bytes));
+        }
+        written(board::above(bytes, &mut || out.write_all(bytes).and_then(|()| out.flush())))
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), CliError> {

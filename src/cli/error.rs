@@ -1,18 +1,23 @@
 //! CLI errors and their user-facing messages.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
+use super::{board, message};
 use crate::base::escape;
-use crate::model::error_code::{CodedError, ErrorCode};
+use crate::model::error_code::{CodedError, ErrorCode, NO_LEADER_ADVICE};
+
+/// Scripts for Docker may look for it. A terminal does not show it.
+const DAEMON_PREFIX: &str = "Error response from daemon: ";
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     /// An error response from the daemon.
-    #[error("Error response from daemon: {message}")]
+    #[error("{DAEMON_PREFIX}{}", without_wrapping(.message))]
     Daemon { status: u16, code: ErrorCode, message: String },
     /// No daemon is listening on the socket.
     #[error(
@@ -24,8 +29,8 @@ pub(crate) enum CliError {
     /// The socket may not be opened by this user.
     #[error(
         "permission denied while trying to connect to the skep daemon socket at {host}\n\
-         Run the command with sudo, or join the group that owns the socket. Over ssh, the remote \
-         user must be in that group: see 'skep help remote-deploy'."
+         Run the command with sudo. {}",
+        group_hint(.host)
     )]
     Permission { host: String },
     /// The host has an unsupported form.
@@ -111,6 +116,22 @@ impl CliError {
     }
 }
 
+/// A daemon's message without the parts that only Docker's clients expect.
+pub(crate) fn without_wrapping(message: &str) -> String {
+    let wrapped =
+        message.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
+    wrapped.map_or(message, |(_, cause)| cause).replacen(NO_LEADER_ADVICE, "", 1)
+}
+
+fn group_hint(host: &str) -> &'static str {
+    let socket = host.strip_prefix("unix://").and_then(|it| Path::new(it).metadata().ok());
+    if socket.is_some_and(|it| it.gid() != 0) {
+        "To do without, run this once and log in again:\n  sudo usermod -aG skep $USER"
+    } else {
+        "To do without, or over ssh, the user must be in the group skep: see 'skep help api-access'."
+    }
+}
+
 /// Recommends `init` only where no daemon has been set up yet.
 fn start_hint(host: &str) -> &'static str {
     let is_set_up = if host == DEFAULT_HOST {
@@ -157,7 +178,14 @@ pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
 
 /// Writes a line to standard error.
 pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
-    written(writeln!(io::stderr(), "{}", escape::multi_line(text)))
+    let line = format!("{}\n", escape::multi_line(&message::with_own_names(text)));
+    written(board::above(line.as_bytes(), &mut || io::stderr().write_all(line.as_bytes())))
+}
+
+/// Writes an error to standard error, with its remedy below its cause.
+pub(crate) fn print(text: &str) -> Result<(), CliError> {
+    let text = if io::stderr().is_terminal() { &text.replace(DAEMON_PREFIX, "") } else { text };
+    error_line(&message::lay_out(text))
 }
 
 /// Makes `status` the command's exit status.
@@ -167,7 +195,7 @@ pub(crate) fn exit_with(status: u8) -> Result<(), CliError> {
 
 /// Prints an error that does not end the command, such as that of a background thread.
 pub(crate) fn report(result: Result<(), CliError>) {
-    if result.or_else(|error| error_line(&error.to_string())).is_err() {
+    if result.or_else(|error| print(&error.to_string())).is_err() {
         // Standard error is closed.
     }
 }

@@ -26,7 +26,7 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 35] = [
+pub(crate) static PAGES: [Page; 36] = [
     page!("first-cluster"),
     page!("two-machines"),
     page!("https"),
@@ -34,6 +34,7 @@ pub(crate) static PAGES: [Page; 35] = [
     page!("offsite-backup"),
     page!("unattended"),
     page!("remote-deploy"),
+    page!("web-managers"),
     page!("install"),
     page!("upgrading"),
     page!("clusters"),

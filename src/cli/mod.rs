@@ -5,6 +5,7 @@
 
 pub mod args;
 mod attach;
+mod board;
 pub mod client;
 pub mod commands;
 pub mod context;
@@ -20,6 +21,7 @@ pub(crate) mod input;
 mod json;
 mod local_only;
 pub mod manual;
+mod message;
 mod node_warnings;
 pub mod output;
 pub mod parse;
@@ -28,17 +30,19 @@ mod text;
 mod update_lock;
 
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 
 use argh::{ArgsInfo, FromArgs};
 
-use self::args::argv::{self, EarlyExit};
+use self::args::argv::{self, EarlyExit, Invocation};
 use self::args::help;
 use self::attach::exec;
 use self::commands::{
     backup, cluster_check, completion, container, dashboard, host, image, login, network, node,
     payload, service, stack, swarm, system, unlock, volume,
 };
+use self::defaults::{DEFAULT_HOST, DOCKER_HOST};
 use self::input::join_file;
 use args::swarm::{Swarm, SwarmCommand};
 use args::{Command, Skep};
@@ -61,8 +65,8 @@ pub fn reject_non_utf8_argument(arg: &std::ffi::OsStr) -> ExitCode {
     ExitCode::from(125)
 }
 
-/// Runs one command. `args` excludes the program name.
-pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
+/// Runs one command. `args` excludes the program name, which `is_docker` describes.
+pub fn run(args: Vec<String>, is_docker: bool, hooks: Hooks) -> ExitCode {
     if let [request, arguments @ ..] = args.as_slice()
         && request == completion::COMPLETE_COMMAND
     {
@@ -78,6 +82,8 @@ pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
         Err(exit) => return fail(&CliError::Plain(exit.output.trim_end().to_owned())),
     };
     let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
+    let is_local = matches!(skep.command, Command::Daemon(_) | Command::Demo(_));
+    let host_option = host_option.or_else(|| (is_docker && !is_local).then(docker_host)?);
     if let Err(error) = local_only::check(&skep.command, host_option.as_deref()) {
         return fail(&error);
     }
@@ -87,11 +93,19 @@ pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
     if let Command::Demo(demo) = skep.command {
         return (hooks.run_demo)(demo.name.as_deref().unwrap_or(DEMO_NAME), demo.clean);
     }
-    match execute(skep.command, host_option, &hooks) {
+    match execute(skep.command, host_option, &hooks, (&args, &invocation)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(CliError::Status(status)) => ExitCode::from(status),
         Err(error) => fail(&error),
     }
+}
+
+/// The daemon that Docker's CLI would use. On a node, skep's own socket comes before Docker's.
+fn docker_host() -> Option<String> {
+    let exists = |host: &str| Path::new(host.trim_start_matches("unix://")).exists();
+    let variable = std::env::var("DOCKER_HOST").ok().filter(|it| !it.is_empty());
+    variable
+        .or_else(|| (!exists(DEFAULT_HOST) && exists(DOCKER_HOST)).then(|| DOCKER_HOST.to_owned()))
 }
 
 /// Passes the CLI's host to the daemon, unless the daemon's own arguments set one.
@@ -110,6 +124,7 @@ fn execute(
     mut command: Command,
     host_option: Option<String>,
     hooks: &Hooks,
+    (typed, invocation): (&[String], &Invocation),
 ) -> Result<(), CliError> {
     join_file::expand(&mut command)?;
     let host = match host_option.filter(|host| !host.is_empty()) {
@@ -118,6 +133,8 @@ fn execute(
     };
     let mut context = Context::new(&host)?;
     let result = dispatch(command, &mut context, hooks);
+    let explain = |error| commands::full_name::explain(error, typed, invocation, &context.client);
+    let result = result.map_err(explain);
     // What a failed command printed is shown before its error.
     let flushed = context.flush();
     context.client.close();
@@ -217,7 +234,7 @@ fn fail(error: &CliError) -> ExitCode {
     }
     let printed = match error {
         CliError::Reported => Ok(()),
-        error => error_line(&error.to_string()),
+        error => error::print(&error.to_string()),
     };
     match printed {
         Ok(()) | Err(_) => ExitCode::FAILURE,

@@ -1,7 +1,7 @@
 //! Asks nodes for their warnings, and prints those that affect a service.
 //!
-//! Warnings are never stored: each node computes them when a manager forwards the request. Nothing
-//! here makes a command fail, and all requests of a command share one deadline.
+//! Warnings are never stored: each node computes them when a manager forwards the request. No
+//! failed request makes a command fail, and all requests of a command share one deadline.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use super::output::table::natural_cmp;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
 use crate::cli::json;
-use crate::cli::text::ellipsis;
+use crate::cli::text::{capitalize, ellipsis};
 use crate::model::engine::diagnosis::{KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NodeWarnings};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
@@ -94,19 +94,43 @@ pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Res
     if detached && !is_limited && ingress_ports(&service).is_empty() {
         return Ok(());
     }
-    report(ctx, &[service], &Filters::default().with("service", id), detached)
+    ctx.flush()?;
+    let findings =
+        collect(&ctx.client, &[service], &Filters::default().with("service", id), detached);
+    findings.iter().try_for_each(|it| ctx.print_error(&it.as_warning()))
 }
 
-/// Prints the warnings that affect these services, whose tasks `tasks` selects.
-pub(super) fn report(
-    ctx: &mut Context,
+/// A warning, and the nodes that have it, as in `node pi1`.
+pub(super) struct Finding {
+    pub text: String,
+    pub nodes: String,
+    /// The services with a task on such a node, if the warning is about one of their ports.
+    pub closed_for: Vec<String>,
+}
+
+impl Finding {
+    pub(super) fn as_warning(&self) -> String {
+        format!("WARNING: {}: {}", self.nodes, self.text)
+    }
+
+    /// For a closed port: the cause, and the remedy on the next line.
+    pub(super) fn as_failure(&self) -> String {
+        let reason = self.text.split_once(": ").map(|it| it.1).filter(|it| it.starts_with("port "));
+        match reason.and_then(|it| it.split_once("; ")) {
+            Some((cause, remedy)) => format!("on {}, {cause}\n{}.", self.nodes, capitalize(remedy)),
+            None => format!("{}: {}", self.nodes, self.text),
+        }
+    }
+}
+
+/// The warnings that affect these services, whose tasks `tasks` selects.
+pub(super) fn collect(
+    client: &Client,
     services: &[Service],
     tasks: &Filters,
     detached: bool,
-) -> Result<(), CliError> {
-    ctx.flush()?;
-    let lines = collect(&ctx.client, services, tasks, detached).unwrap_or_default();
-    lines.iter().try_for_each(|line| ctx.print_error(line))
+) -> Vec<Finding> {
+    try_collect(client, services, tasks, detached).unwrap_or_default()
 }
 
 /// Prints the warnings of a member, or those about the kill switch of an owner.
@@ -129,12 +153,12 @@ pub(super) fn report_shared_network(
     own.try_for_each(|it| ctx.print_error(&format!("WARNING: {}", it.text)))
 }
 
-fn collect(
+fn try_collect(
     client: &Client,
     services: &[Service],
     tasks: &Filters,
     detached: bool,
-) -> Result<Vec<String>, CliError> {
+) -> Result<Vec<Finding>, CliError> {
     let timeout_secs = if detached { DETACHED_TIMEOUT_SECS } else { TIMEOUT_SECS };
     let ports: BTreeSet<String> = services.iter().flat_map(ingress_ports).collect();
     let tasks = tasks.clone().with("desired-state", "running").append_to("/tasks")?;
@@ -163,17 +187,23 @@ fn collect(
     nodes.sort_by(|a, b| natural_cmp(&a.hostname, &b.hostname));
     let deadline = Instant::now() + Duration::from_secs(timeout_secs);
     let responses = request_all(&nodes, |client| fetch_when_applied(client, &ports, deadline));
-    let mut nodes_by_text: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut by_text: BTreeMap<String, (Vec<&str>, Vec<String>)> = BTreeMap::new();
     for (node, response) in nodes.iter().zip(responses) {
-        for text in relevant(response, &ports, &kinds(&node.id)) {
-            nodes_by_text.entry(text).or_default().push(&node.hostname);
+        for (text, port) in relevant(response, &ports, &kinds(&node.id)) {
+            let is_closed = |service: &&Service| {
+                ingress_ports(service).contains(&port)
+                    && tasks.iter().any(|it| it.service_id == service.id && it.node_id == node.id)
+            };
+            let (hosts, closed_for) = by_text.entry(text).or_default();
+            hosts.push(&node.hostname);
+            closed_for.extend(services.iter().filter(is_closed).map(|it| it.spec.name.clone()));
         }
     }
-    let line = |(text, nodes): (String, Vec<&str>)| {
+    let finding = |(text, (nodes, closed_for)): (String, (Vec<&str>, _))| {
         let noun = if nodes.len() == 1 { "node" } else { "nodes" };
-        format!("WARNING: {noun} {}: {text}", nodes.join(", "))
+        Finding { text, nodes: format!("{noun} {}", nodes.join(", ")), closed_for }
     };
-    Ok(nodes_by_text.into_iter().map(line).collect())
+    Ok(by_text.into_iter().map(finding).collect())
 }
 
 /// Repeats the request until the node has tried to open all `ports`, or until the deadline.
@@ -203,12 +233,12 @@ fn limits_memory(spec: &TaskSpec) -> bool {
 }
 
 /// What to print about one node for services that publish `ports` and are affected by warnings of
-/// these `kinds`.
+/// these `kinds`. Each text has its port, if it is about one.
 fn relevant(
     response: Result<NodeWarnings, CliError>,
     ports: &BTreeSet<String>,
     kinds: &[&str],
-) -> BTreeSet<String> {
+) -> BTreeMap<String, String> {
     const UNCONFIRMED: &str =
         "no confirmation yet that the published ports are open; run 'skep check --cluster'";
     let (is_confirmed, warnings) = match response {
@@ -220,7 +250,8 @@ fn relevant(
         KIND_PORT => ports.contains(&it.port),
         kind => kinds.contains(&kind),
     });
-    warnings.map(|it| it.text).chain((!is_confirmed).then(|| UNCONFIRMED.to_owned())).collect()
+    let unconfirmed = (!is_confirmed).then(|| (UNCONFIRMED.to_owned(), String::new()));
+    warnings.map(|it| (it.text, it.port)).chain(unconfirmed).collect()
 }
 
 /// The ports that a service publishes on every node. A refused host-mode port fails its task
@@ -280,7 +311,7 @@ mod tests {
         ] {
             let kinds = Vec::from_iter(has_tasks.then_some(KIND_NETWORK));
             let texts = relevant(response, &port.map(str::to_owned).into_iter().collect(), &kinds);
-            let first_words: Vec<_> = texts.iter().filter_map(|it| it.split(' ').next()).collect();
+            let first_words: Vec<_> = texts.keys().filter_map(|it| it.split(' ').next()).collect();
             assert_eq!(first_words.join(" "), expected, "{port:?} {has_tasks}");
         }
     }

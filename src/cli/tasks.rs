@@ -124,6 +124,14 @@ pub(crate) fn start_obstacle(
     })
 }
 
+/// The task's error, with its cause first.
+pub(crate) fn explain(task: &Task) -> String {
+    let error = cause::lead_with_cause(&task.status.err);
+    // runc's last clause says all about a program that cannot run.
+    let error = error.find("exec: \"").map_or(&*error, |at| &error[at..]);
+    escape::single_line(error.strip_prefix("task: ").unwrap_or(error)).into_owned()
+}
+
 /// For example `task web.1 failed: exit status 1`.
 pub(crate) fn describe(task: &Task, service: &Service) -> String {
     let slot = match task.slot {

@@ -159,8 +159,8 @@ fn up_starts_what_is_down_and_fails_if_it_stays_down() {
         assert_eq!(fs::read_to_string(project.path("dir/runs")).unwrap(), runs);
     }
     assert!(node.fails(&["service", "scale", "app_once=1"]).err.contains("update --force"));
-    assert!(project.exits(1, "up -d broken").err.contains("app_broken.1 failed"));
-    assert!(project.exits(1, "up -d loop").err.contains("app_loop.1 failed"));
+    assert!(project.exits(1, "up -d broken").err.contains("service broken: non-zero exit"));
+    assert!(project.exits(1, "up -d loop").err.contains("service loop: non-zero exit"));
     assert_eq!(project.ok("ps --services --status restarting"), "loop");
     fs::write(project.path("dir/fixed"), "").unwrap();
     project.ok("up -d loop");
@@ -179,7 +179,7 @@ fn a_service_that_has_exited_is_not_healthy() {
     for line in ["up -d", "up --wait db", "run web true"] {
         assert!(project.exits(1, line).err.contains("has exited"), "{line}");
     }
-    assert_eq!(project.states(), "db=exited");
+    assert_eq!(project.states(), "db=exited web=created");
 }
 
 #[test]

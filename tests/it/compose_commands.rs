@@ -172,7 +172,7 @@ fn up_accepts_legacy_links_and_a_failed_optional_dependency() {
     links: ['db:sql']
     depends_on: {seed: {condition: service_completed_successfully, required: false}}",
     );
-    assert!(project.exits(0, "up -d").err.contains("WARNING: optional dependency app_seed"));
+    assert!(project.exits(0, "up -d").err.contains("WARNING: optional dependency seed"));
     project.ok("stop");
     project.ok("start");
     project.ok("exec web busybox nslookup -type=a sql.");
@@ -235,7 +235,7 @@ fn down_and_stop_do_not_wait_for_a_service_that_another_command_starts() {
         fs::write(project.path("gate/open"), "").unwrap();
         assert!(node.wait(line, || child.try_wait().unwrap()).success());
         let printed = std::io::read_to_string(child.stderr.take().unwrap()).unwrap();
-        assert!(printed.contains("has started service app_web meanwhile"), "{printed}");
+        assert!(printed.contains("has started service web meanwhile"), "{printed}");
         assert_eq!(project.ok("ps --services"), "web");
     }
 }

@@ -135,7 +135,7 @@ impl Node {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program.as_ref());
         command.env("SKEP_HOST", format!("unix://{}", self.socket().display()));
-        command.env("SKEP_CONFIG_FILE", "/dev/null");
+        command.env("SKEP_CONFIG_FILE", "/dev/null").env_remove("SUDO_USER");
         // Only for skep: buildah fails if this variable names a directory without the file.
         if program.as_ref() == SKEP {
             command.env("DOCKER_CONFIG", self.dir.join(".docker"));
@@ -530,4 +530,19 @@ pub(crate) fn run_checked(command: &mut Command) -> Output {
 /// Sleeps between two polls of a condition.
 pub(crate) fn pause() {
     std::thread::sleep(POLL_MIN);
+}
+
+/// The commands that a message recommends, in quotes or on lines of their own, without `skep `.
+pub(crate) fn remedies(message: &str) -> impl Iterator<Item = &str> {
+    message.lines().flat_map(|line| {
+        let quoted = line.split("'skep ").skip(1).filter_map(|it| it.split('\'').next());
+        quoted.chain(line.strip_prefix("  skep "))
+    })
+}
+
+/// The errors of Docker's CLI without the gRPC prefix, which skep's CLI leaves out.
+pub(crate) fn without_rpc_prefix(errors: &str) -> String {
+    let mut parts = errors.split("rpc error: code = ");
+    let first = parts.next();
+    String::from_iter(first.into_iter().chain(parts.map(|it| it.split_once(" desc = ").unwrap().1)))
 }

@@ -101,7 +101,7 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     let create = ["service", "create", "-d", "--no-resolve-image", "--name", "new", "--init"];
     let create = [&create[..], &["--mount", &mount, "busybox", "sleep", "1000"]].concat();
     let error = node.fails(&create).err;
-    assert!(error.contains("run 'skep upgrade --finalize'"), "{error}");
+    assert!(error.contains("Run:\n  skep upgrade --finalize"), "{error}");
     let plain = "service create -d --name plain --replicas 0 --log-driver journald skep/hello";
     let output = node.skep(&plain.split(' ').collect::<Vec<_>>());
     assert!(output.code == 0 && output.err.contains("below feature level 4"), "{output:?}");

@@ -189,7 +189,7 @@ volumes: {data: {external: true}}
     ] {
         assert!(refused.err.contains(error), "{error} is missing in:\n{}", refused.err);
     }
-    assert_eq!(refused.err.lines().count(), 6, "{}", refused.err);
+    assert_eq!(refused.err.matches("compose.yaml:").count(), 6, "{}", refused.err);
     assert_eq!(project.state(), before);
 
     // The job fails until a file exists, so the same Compose file succeeds the second time.
@@ -245,11 +245,9 @@ fn a_relative_bind_keeps_its_service_on_the_deploying_node() {
 
     let copy = Project { node, directory: project.directory.join("data") };
     copy.write("compose.yaml", &file);
+    project.write("data/new/row", "");
     let refused = copy.deploy(&["app"]);
-    assert!(
-        refused.code == 1 && refused.err.contains("deploy from the same directory"),
-        "{refused:?}"
-    );
+    assert!(refused.code == 1 && refused.err.contains("/data would start empty"), "{refused:?}");
 }
 
 #[test]
@@ -263,7 +261,7 @@ fn the_deploy_lists_image_volumes_and_service_create_warns_of_them() {
     project.write("compose.yaml", "services: {db: {image: 'db:1', volumes: [/db, /logs]}}");
     let output = project.deploy(&["--dry-run"]);
     assert!(output.err.contains("services.db: the image declares /db/data as"), "{output:?}");
-    assert!(output.out.contains("the image's /db/data on the node where"), "{output:?}");
+    assert!(!output.out.contains("keeps"), "one node leaves no choice: {output:?}");
     let mount = format!("type=bind,src={},dst=/logs", project.directory.display());
     let output =
         node.skep(&["service", "create", "-d", "--replicas", "0", "--mount", &mount, "db:1"]);

@@ -125,10 +125,10 @@ fn a_rename_neither_adds_a_writer_nor_leaves_the_volume_behind() {
         "app_db is not in the file, but still writes to volume",
     );
     let constrained = format!("{renamed}, {}", only("pi1"));
-    assert_refused(manager, &[&constrained], &["--prune"], "run 'skep volume move app_a pi1'");
+    assert_refused(manager, &[&constrained], &["--prune"], "Run 'skep volume move app_a pi1'");
 
     let output = deployed(manager, &[renamed], &["--prune"]);
-    assert!(output.out.contains("Service app_postgres keeps app_a on pi2"), "{output:?}");
+    assert!(!output.out.contains("keeps"), "the placement is not new: {output:?}");
     wait_on(&cluster, "app_postgres", 1);
     run(manager, "volume move app_a pi1");
     deployed(manager, &[&constrained], &[]);
@@ -173,15 +173,13 @@ fn a_bind_starts_on_the_node_with_its_content_and_stays_there() {
     run(manager, &format!("volume release -f --to pi1 {path}/"));
     wait_on(&cluster, "app_db", 0);
 
-    // Without its stack and its files, the service starts empty only after a release.
+    // Without its stack and its files, the service starts empty with a warning.
     manager
         .wait("the bind is in use", || manager.api("/skep/volumes")["Binds"][0]["Used"].as_bool());
     run(manager, "stack rm --detach=false app");
     fs::remove_dir_all(&path).unwrap();
     worker.wait("the old copy is set aside", || (!on_disk(worker, "redis").exists()).then_some(()));
-    assert_refused(manager, &[&file], &[], &format!("'skep volume release {path}'"));
-    run(manager, &format!("volume release -f {path}"));
-    deployed(manager, &[&file], &[]);
+    assert!(deployed(manager, &[&file], &[]).err.contains("no longer exists, so it starts empty"));
     wait_on(&cluster, "app_db", 0);
 }
 

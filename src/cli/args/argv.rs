@@ -7,7 +7,7 @@
 
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind, Optionality};
 
-use super::unsupported;
+use super::docker::{self, Rule};
 use crate::base::collections::BTreeMap;
 use crate::base::nearest;
 use crate::cli::manual;
@@ -87,6 +87,7 @@ pub(crate) const ALIASES: &[(&str, &str, &[&str])] = &[
     ("", "rmi", &["image", "rm"]),
     ("", "save", &["image", "save"]),
     ("", "tag", &["image", "tag"]),
+    ("compose", "convert", &["config"]),
     ("config", "list", &["ls"]),
     ("config", "remove", &["rm"]),
     ("image", "list", &["ls"]),
@@ -94,6 +95,7 @@ pub(crate) const ALIASES: &[(&str, &str, &[&str])] = &[
     ("network", "list", &["ls"]),
     ("network", "remove", &["rm"]),
     ("node", "list", &["ls"]),
+    ("node", "remove", &["rm"]),
     ("secret", "list", &["ls"]),
     ("secret", "remove", &["rm"]),
     ("service", "list", &["ls"]),
@@ -192,7 +194,7 @@ fn descend(command: CommandContext, name: &str) -> Result<CommandContext, EarlyE
             let path = format!("{} {}", command.path, info.name).trim_start().to_owned();
             Ok(CommandContext { path, info })
         }
-        None if unsupported::is_unsupported_command(&command.path, name) => {
+        None if docker::is_unsupported_command(&command.path, name) => {
             Err(EarlyExit::Unsupported(format!("{} {name}", full_command(&command))))
         }
         None => {
@@ -287,6 +289,8 @@ fn check_rollback(command: &CommandContext, flags: &Flags) -> Result<(), EarlyEx
 #[derive(Default)]
 struct Flags {
     values_by_flag: BTreeMap<&'static str, (bool, Vec<String>)>,
+    /// The positional that the last flag stands for.
+    positional: Option<String>,
 }
 
 impl Flags {
@@ -311,9 +315,10 @@ impl Flags {
                 rest = self.parse_shorts(command, shorts, rest)?;
             } else {
                 positionals.push(arg.clone());
-                if stop_at_positional {
-                    break;
-                }
+            }
+            positionals.extend(self.positional.take());
+            if stop_at_positional && !positionals.is_empty() {
+                break;
             }
         }
         Ok((positionals, rest))
@@ -329,12 +334,6 @@ impl Flags {
             Some((name, value)) => (name, Some(value)),
             None => (text, None),
         };
-        let name = match name {
-            // argh allows no capital letter in a flag.
-            "no-TTY" => "no-tty",
-            "net" if command.path.starts_with("container ") => "network",
-            name => name,
-        };
         let flags = || flags(&command.info);
         let Some(flag) = flags().find(|flag| long_name(flag) == name) else {
             if name == "help" {
@@ -343,9 +342,8 @@ impl Flags {
             if name == "version" && command.path.is_empty() {
                 return Err(EarlyExit::Version);
             }
-            if unsupported::is_unsupported_flag(&command.path, name) {
-                let reason = format!("--{name} is a Docker flag that skep does not support yet");
-                return Err(EarlyExit::InvalidFlag(boxed_context(command), reason, None));
+            if let Some(rule) = docker::flag_rule(&command.path, name) {
+                return self.apply(command, rule, (&format!("--{name}"), value), rest);
             }
             let suggestion = nearest::nearest(name, flags().map(long_name));
             let suggestion = suggestion.map(|name| format!("--{name}"));
@@ -370,6 +368,39 @@ impl Flags {
         Ok(rest)
     }
 
+    /// Handles a flag that only Docker declares. `value` is the one that is attached to it.
+    fn apply<'a>(
+        &mut self,
+        command: &CommandContext,
+        rule: Rule,
+        (flag, value): (&str, Option<&str>),
+        rest: &'a [String],
+    ) -> Result<&'a [String], EarlyExit> {
+        let invalid = |reason| EarlyExit::InvalidFlag(boxed_context(command), reason, None);
+        match rule {
+            Rule::Renamed(name) => {
+                let value = value.map(|value| format!("={value}")).unwrap_or_default();
+                return self.parse_long(command, &format!("{name}{value}"), rest);
+            }
+            Rule::Means(text) => return self.parse_long(command, text, rest),
+            Rule::Subcommand(name) => self.positional = Some(name.to_owned()),
+            Rule::Argument | Rule::IgnoredWithValue => {
+                let next = || rest.split_first().map(|(value, rest)| (value.as_str(), rest));
+                let (value, rest) = (value.map(|value| (value, rest)).or_else(next))
+                    .ok_or_else(|| invalid(format!("flag needs an argument: {flag}")))?;
+                self.positional = (rule == Rule::Argument).then(|| value.to_owned());
+                return Ok(rest);
+            }
+            Rule::Ignored => {}
+            Rule::Unsupported => {
+                return Err(invalid(format!(
+                    "{flag} is a Docker flag that skep does not support yet"
+                )));
+            }
+        }
+        Ok(rest)
+    }
+
     fn parse_shorts<'a>(
         &mut self,
         command: &CommandContext,
@@ -385,6 +416,14 @@ impl Flags {
                 }
                 if short == 'v' && command.path.is_empty() {
                     return Err(EarlyExit::Version);
+                }
+                match docker::flag_rule(&command.path, &short.to_string()) {
+                    Some(Rule::Ignored) => continue,
+                    Some(rule) => {
+                        let value = Some(tail).filter(|it| !it.is_empty());
+                        return self.apply(command, rule, (&format!("-{short}"), value), rest);
+                    }
+                    None => {}
                 }
                 let reason = format!("unknown shorthand flag: '{short}' in -{cluster}");
                 return Err(EarlyExit::InvalidFlag(boxed_context(command), reason, None));

@@ -11,7 +11,7 @@ use crate::cli::parse::value;
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "compose")]
 pub struct Compose {
-    /// has no effect: skep prints no colours
+    /// when progress may move the cursor: "auto", "always" or "never" (default "auto")
     #[argh(option, arg_name = "string")]
     pub ansi: Option<String>,
     /// has no effect: the names of containers keep their hyphens
@@ -23,12 +23,9 @@ pub struct Compose {
     /// has no effect: each node limits its own work
     #[argh(option, arg_name = "string")]
     pub parallel: Option<String>,
-    /// the value "quiet" suppresses progress output
+    /// the kind of progress output: "auto", "tty", "plain" or "quiet" (default "auto")
     #[argh(option, arg_name = "string")]
     pub progress: Option<String>,
-    /// has no effect
-    #[argh(switch)]
-    pub verbose: bool,
     /// read variables from this file instead of .env
     #[argh(option, arg_name = "list")]
     pub env_file: Vec<String>,
@@ -211,14 +208,14 @@ pub struct Cp {
 #[derive(Debug, Default, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "down", note = "[SERVICE...]")]
 pub struct Down {
-    /// also remove images from this node: "all", or "local" for those without a name in the file
+    /// also remove images from all nodes: "all", or "local" for those without a name in the file
     #[argh(option, arg_name = "string")]
     pub rmi: Option<String>,
     /// also remove the services that are not in the file
     #[argh(switch)]
     pub remove_orphans: bool,
     /// seconds until SIGKILL (default: the stop_grace_period)
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint), short = 't')]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::seconds), short = 't')]
     pub timeout: Option<u64>,
     /// also remove the volumes on all nodes, except external ones
     #[argh(switch, short = 'v')]
@@ -390,7 +387,7 @@ pub struct Restart {
     #[argh(switch)]
     pub no_deps: bool,
     /// seconds until SIGKILL (default: the stop_grace_period)
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint), short = 't')]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::seconds), short = 't')]
     pub timeout: Option<u64>,
     /// only these services
     #[argh(positional)]
@@ -473,7 +470,7 @@ pub struct RunArgs {
 #[argh(subcommand, name = "start", note = "[SERVICE...]")]
 pub struct Start {
     /// fail after this many seconds of waiting
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::seconds))]
     pub wait_timeout: Option<u64>,
     /// wait until the services are healthy
     #[argh(switch)]
@@ -488,7 +485,7 @@ pub struct Start {
 #[argh(subcommand, name = "stop", note = "[SERVICE...]")]
 pub struct Stop {
     /// seconds until SIGKILL (default: the stop_grace_period)
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint), short = 't')]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::seconds), short = 't')]
     pub timeout: Option<u64>,
     /// only these services
     #[argh(positional)]
@@ -520,8 +517,8 @@ pub struct Up {
     /// delete the anonymous volumes of the named services, and start with new ones
     #[argh(switch, short = 'V')]
     pub renew_anon_volumes: bool,
-    /// seconds until SIGKILL when this command stops the services at its end
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint), short = 't')]
+    /// seconds until SIGKILL for each container that this command stops
+    #[argh(option, arg_name = "seconds", from_str_fn(value::seconds), short = 't')]
     pub timeout: Option<u64>,
     /// has no effect: this command asks no questions
     #[argh(switch, short = 'y')]
@@ -553,7 +550,7 @@ pub struct Up {
     /// build no image, even if it is missing
     #[argh(switch)]
     pub no_build: bool,
-    /// print no colours, which is always the case
+    /// print no colours
     #[argh(switch)]
     pub no_color: bool,
     /// do not prefix log lines with their service
@@ -587,7 +584,7 @@ pub struct Up {
     #[argh(switch)]
     pub wait: bool,
     /// fail after this many seconds of waiting
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::seconds))]
     pub wait_timeout: Option<u64>,
     /// only these services
     #[argh(positional)]
@@ -602,7 +599,7 @@ pub struct Update {
     #[argh(switch)]
     pub dry_run: bool,
     /// seconds for which a new container must work (default 15)
-    #[argh(option, arg_name = "uint", default = "15", from_str_fn(value::uint))]
+    #[argh(option, arg_name = "seconds", default = "15", from_str_fn(value::seconds))]
     pub monitor: u64,
     /// in a rollback, also restore the data from before the update; needs a standby
     #[argh(switch)]
@@ -614,7 +611,7 @@ pub struct Update {
     #[argh(switch)]
     pub rollback: bool,
     /// seconds for a service to become healthy or complete (default 600)
-    #[argh(option, arg_name = "uint", default = "600", from_str_fn(value::uint))]
+    #[argh(option, arg_name = "seconds", default = "600", from_str_fn(value::seconds))]
     pub wait_timeout: u64,
     /// only these services
     #[argh(positional)]

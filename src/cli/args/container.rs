@@ -129,7 +129,7 @@ pub struct Restart {
     #[argh(option, arg_name = "string", short = 's')]
     pub signal: Option<String>,
     /// seconds to wait before killing the container; -1 waits without a limit
-    #[argh(option, arg_name = "string", short = 't')]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::stop_timeout), short = 't')]
     pub timeout: Option<String>,
     #[argh(positional)]
     pub containers: Vec<String>,
@@ -143,7 +143,7 @@ pub struct Stop {
     #[argh(option, arg_name = "string", short = 's')]
     pub signal: Option<String>,
     /// seconds to wait before killing the container; -1 waits without a limit
-    #[argh(option, arg_name = "string", short = 't')]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::stop_timeout), short = 't')]
     pub timeout: Option<String>,
     #[argh(positional)]
     pub containers: Vec<String>,

@@ -3,9 +3,33 @@
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
 use super::argv::{self, CommandContext, EarlyExit, full_command};
-use super::unsupported;
+use super::docker;
 use crate::cli::manual::PAGES;
 use crate::cli::text::capitalize;
+
+/// The top-level commands by task.
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Get started", &["init", "join", "compose", "service", "demo"]),
+    ("Run applications", &["stack", "container", "exec", "volume", "network", "secret", "config"]),
+    ("Manage images", &["image", "pull", "load", "login", "logout"]),
+    ("See what happens", &["check", "dashboard", "events", "inspect", "info", "version"]),
+    ("Back up and recover", &["backup", "restore", "takeover"]),
+    (
+        "Manage the cluster",
+        &[
+            "node",
+            "join-token",
+            "leave",
+            "upgrade",
+            "update",
+            "ca",
+            "unlock",
+            "unlock-key",
+            "swarm",
+        ],
+    ),
+    ("Manage this machine", &["system", "daemon", "completion", "uninstall"]),
+];
 
 /// The text and exit code for `early_exit`. With code 0, the text is the requested output.
 pub(crate) fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
@@ -29,7 +53,7 @@ pub(crate) fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
             (format!("{reason}\n{suggestion}See '{} --help'.", full_command(context)), code)
         }
         EarlyExit::InvalidUsage(reason) => (reason.clone(), 1),
-        EarlyExit::Unsupported(command) => (unsupported::command_error(command), 1),
+        EarlyExit::Unsupported(command) => (docker::command_error(command), 1),
         EarlyExit::WrongArgCount(context, reason) => {
             let (command, usage) = (full_command(context), usage(context));
             let description = context.info.description;
@@ -58,14 +82,12 @@ pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
     if !aliases.is_empty() {
         out += &format!("\nAliases:\n  {aliases}\n");
     }
-    if !info.commands.is_empty() {
-        out += "\nCommands:\n";
-        let name_width = info.commands.iter().map(|sub| sub.name.len()).max().unwrap_or(0).max(11);
-        let mut commands: Vec<_> = info.commands.iter().collect();
-        commands.sort_by_key(|sub| sub.name);
-        for sub in commands {
-            out += &format!("  {:name_width$} {}\n", sub.name, sub.command.description);
-        }
+    if context.path.is_empty() {
+        GROUPS.iter().for_each(|(title, names)| out += &commands(info, title, names));
+    } else if !info.commands.is_empty() {
+        let mut names = Vec::from_iter(info.commands.iter().map(|sub| sub.name));
+        names.sort_unstable();
+        out += &commands(info, "Commands", &names);
     }
     if context.path.is_empty() {
         out.push_str("\nContainer shortcuts:\n");
@@ -91,6 +113,13 @@ pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
         out.push_str("Run 'skep help TOPIC' to read a page of the manual.\n");
     }
     out
+}
+
+fn commands(info: &CommandInfoWithArgs, title: &str, names: &[&str]) -> String {
+    let width = info.commands.iter().map(|sub| sub.name.len()).max().unwrap_or(0).max(11);
+    let found = names.iter().filter_map(|name| info.commands.iter().find(|sub| sub.name == *name));
+    let lines = found.map(|sub| format!("  {:width$} {}\n", sub.name, sub.command.description));
+    format!("\n{title}:\n{}", String::from_iter(lines))
 }
 
 /// `Usage:  skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]`.
@@ -194,5 +223,22 @@ fn split_line(available: usize, content: &str) -> (&str, &str) {
     match content[..end].rfind(' ') {
         Some(index) if index > 0 => (&content[..index], &content[index + 1..]),
         _ => (content, ""),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use argh::ArgsInfo;
+
+    use super::*;
+    use crate::cli::args::Skep;
+
+    #[test]
+    fn each_command_is_in_one_group() {
+        let mut grouped = GROUPS.map(|group| group.1).concat();
+        let mut all = Vec::from_iter(Skep::get_args_info().commands.iter().map(|sub| sub.name));
+        grouped.sort_unstable();
+        all.sort_unstable();
+        assert_eq!(grouped, all);
     }
 }

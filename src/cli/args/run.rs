@@ -57,6 +57,9 @@ pub struct ContainerFlags {
     /// drop a Linux capability
     #[argh(option, arg_name = "list")]
     pub cap_drop: Vec<String>,
+    /// the cgroup namespace: "private"
+    #[argh(option, arg_name = "string")]
+    pub cgroupns: Option<String>,
     /// relative CPU weight
     #[argh(option, arg_name = "string", short = 'c')]
     pub cpu_shares: Option<String>,
@@ -177,6 +180,9 @@ pub struct ContainerFlags {
     /// publish a port
     #[argh(option, arg_name = "list", short = 'p')]
     pub publish: Vec<String>,
+    /// publish all exposed ports on free ports
+    #[argh(switch, short = 'P')]
+    pub publish_all: bool,
     /// when to pull the image: "always", "missing" or "never" (default "missing")
     #[argh(option, arg_name = "string")]
     pub pull: Option<String>,
@@ -199,7 +205,7 @@ pub struct ContainerFlags {
     #[argh(option, arg_name = "string")]
     pub stop_signal: Option<String>,
     /// seconds between that signal and SIGKILL
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    #[argh(option, arg_name = "seconds", from_str_fn(value::seconds))]
     pub stop_timeout: Option<u64>,
     /// set a kernel parameter
     #[argh(option, arg_name = "list")]

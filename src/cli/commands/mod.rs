@@ -10,6 +10,7 @@ pub mod dashboard;
 pub(crate) mod dial_stdio;
 pub(crate) mod disk_usage;
 pub(crate) mod events;
+pub(super) mod full_name;
 mod health;
 pub mod host;
 pub mod image;

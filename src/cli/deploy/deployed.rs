@@ -62,6 +62,7 @@ impl Deployed {
             keys,
             &in_file.chain(services.iter().map(|it| key_of(&it.spec))).collect::<Vec<_>>(),
         )?;
+        file.iter().for_each(load::use_names_of);
         Ok(Self { name, file, external_volumes: Vec::new(), services, keys: keys.to_vec() })
     }
 

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use crate::base::collections::BTreeMap;
 use crate::base::escape;
 use crate::cli::error::{CliError, error_line, plain};
+use crate::cli::message::Names;
 use crate::compose::diagnostic::{Diagnostic, Diagnostics};
 use crate::compose::load::{self as loader, Need, STANDARD_INPUT, limits};
 use crate::compose::print::Format;
@@ -93,6 +94,29 @@ pub(crate) fn to_stack(
 
 /// Loads a project, prints its warnings, and returns its errors as one.
 pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
+    let (project, diagnostics) = load_silently(options)?;
+    report(diagnostics)?;
+    project.ok_or_else(|| plain("cannot load the Compose files"))
+}
+
+/// Makes the later messages of the command use the names in the project's files.
+pub(crate) fn use_names_of(project: &Project) {
+    let name = project.root.str_at("name").unwrap_or_default();
+    let entries = ["services", "volumes"].into_iter().flat_map(|it| project.root.entries_at(it));
+    let named = entries.map(|(key, entry)| (format!("{name}_{key}"), key, entry.str_at("name")));
+    let keys = named.filter(|(full, _, own)| own.is_none_or(|it| it == full));
+    let is_here =
+        std::env::current_dir().is_ok_and(|it| it == project.directory && it.parent().is_some());
+    Names {
+        keys: keys.map(|(full, key, _)| (full, key.to_owned())).collect(),
+        directory: is_here.then(|| format!("{}/", project.directory.display())),
+    }
+    .install();
+}
+
+pub(crate) fn load_silently(
+    options: &LoadOptions,
+) -> Result<(Option<Project>, Diagnostics), CliError> {
     let files = options.files.clone();
     let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
         0 => None,
@@ -126,9 +150,7 @@ pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
         need: options.need,
         is_from_flags: options.document.is_some(),
     };
-    let (project, diagnostics) = loader::load(&options, host);
-    report(diagnostics)?;
-    project.ok_or_else(|| plain("cannot load the Compose files"))
+    Ok(loader::load(&options, host))
 }
 
 /// Prints the warnings to standard error, and returns the errors as one.

@@ -10,6 +10,8 @@ pub(crate) struct DeployOptions {
     pub goal: Goal,
     /// The deploy fails if it has not reached its goal after this many seconds.
     pub timeout: Option<u64>,
+    /// The seconds until SIGKILL for the containers that the deploy replaces or removes.
+    pub stop_timeout: Option<u64>,
     pub dry_run: bool,
     pub quiet: bool,
     /// Remove the stack's services that are not in the file.

@@ -71,7 +71,7 @@ impl Removal {
     /// Announces and removes the object. It may already be gone.
     pub(crate) fn apply(&self, ctx: &mut Context) -> Result<(), CliError> {
         let Self { kind, name, id, .. } = self;
-        ctx.print_line(&format!("Removing {kind} {name}"))?;
+        ctx.print_step(&format!("Removing {kind} {name}"))?;
         match ctx.client.delete(&format!("/{kind}s/{id}")) {
             Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => {
                 Err(plain(format!("Failed to remove {kind} {name}: {error}")))

@@ -14,6 +14,9 @@ pub(crate) fn load_project(files: &LoadOptions) -> Result<Project, CliError> {
         &files.services,
         &Vec::from_iter(project.root.entries_at("services").map(|it| it.0)),
     )?;
+    if files.document.is_none() {
+        load::use_names_of(&project);
+    }
     Ok(project)
 }
 
@@ -36,7 +39,12 @@ pub(crate) fn check_keys(keys: &[String], known: &[&str]) -> Result<(), CliError
 }
 
 fn unknown_service(key: &str, known: &[&str]) -> CliError {
-    let hint = nearest(key, known.iter().copied()).map(|it| format!(" (did you mean {it}?)"));
+    // The user may have typed the name of the service in the cluster, or that of its container.
+    let is_inside =
+        |it: &&str| key.ends_with(&format!("_{it}")) || key.contains(&format!("-{it}-"));
+    let similar =
+        known.iter().copied().find(is_inside).or_else(|| nearest(key, known.iter().copied()));
+    let hint = similar.map(|it| format!(" (did you mean {it}?)"));
     plain(format!("no such service: {key}{}", hint.unwrap_or_default()))
 }
 

@@ -211,7 +211,8 @@ pub(crate) fn inspect_all(
 
 /// Prints the errors after the output, and fails if there are any.
 pub(crate) fn report_errors(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
-    errors.iter().try_for_each(|error| ctx.print_error(error))?;
+    ctx.flush()?;
+    errors.iter().try_for_each(|text| crate::cli::error::print(text))?;
     if errors.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 

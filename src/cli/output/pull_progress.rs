@@ -5,13 +5,17 @@
 
 use std::io::{BufRead, BufReader, Read};
 
+use crate::base::collections::BTreeMap;
 use crate::base::escape;
 use crate::base::units::human_size;
+use crate::cli::board::{self, Mark};
 use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;
+use crate::cli::output::task_pull;
 use crate::cli::text::ellipsis;
 use crate::model::engine::stream::ProgressMessage;
+use crate::model::engine::task::PullStatus;
 use crate::model::error_code::ErrorCode;
 
 /// Maximum size of one progress message.
@@ -24,6 +28,7 @@ const BAR_COLUMNS: usize = 110;
 pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<(), CliError> {
     let mut body = BufReader::new(body);
     let mut lines: Vec<(String, String)> = Vec::new();
+    let mut layers = BTreeMap::new();
     loop {
         let mut line = Vec::new();
         let read = (&mut body).take(LINE_BYTES_MAX).read_until(b'\n', &mut line);
@@ -47,10 +52,37 @@ pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<
         if !message.error.is_empty() {
             return Err(plain(message.error));
         }
-        if !quiet {
+        if !ctx.pull_rows.is_empty() {
+            show_in_rows(ctx, &mut layers, &message)?;
+        } else if !quiet {
             render_message(ctx, &mut lines, &message)?;
         }
     }
+}
+
+/// Adds a message to the sum of the layers, and shows that on the board.
+fn show_in_rows(
+    ctx: &mut Context,
+    layers: &mut BTreeMap<String, PullStatus>,
+    message: &ProgressMessage,
+) -> Result<(), CliError> {
+    let ProgressMessage { id, status, progress_detail, .. } = message;
+    if let Some(detail) = progress_detail.as_ref().filter(|it| it.total > 0) {
+        let (current, total) = (detail.current.unsigned_abs(), detail.total.unsigned_abs());
+        layers.insert(id.clone(), PullStatus { phase: status.to_lowercase(), current, total });
+    } else if let Some(layer) = layers.get_mut(id).filter(|_| status.ends_with(" complete")) {
+        layer.current = layer.total;
+    }
+    let (mark, state) = match task_pull::sum(layers.values()) {
+        _ if status.starts_with("WARNING: ") => return ctx.print_error(status),
+        _ if status.starts_with("Status: Image is up to date") => {
+            (Mark::Done, "Up to date".to_owned())
+        }
+        Some(sum) => (Mark::Working, task_pull::state(&sum)),
+        None => return Ok(()),
+    };
+    ctx.pull_rows.iter().for_each(|name| board::advance(name, mark, &state));
+    Ok(())
 }
 
 fn render_message(

@@ -16,15 +16,24 @@ pub(crate) fn combined<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> Option<
     // A task that retries its pull shows the error instead.
     let tasks = tasks.into_iter().filter(|task| task.status.err.is_empty());
     let pulls: BTreeMap<_, _> = tasks.filter_map(by_node).collect();
+    sum(pulls.values().copied())
+}
+
+pub(crate) fn sum<'a>(pulls: impl Iterator<Item = &'a PullStatus> + Clone) -> Option<PullStatus> {
     let rank = |pull: &PullStatus| (pull.total == 0, pull.phase == "extracting");
-    let phase = &pulls.values().min_by_key(|pull| rank(pull))?.phase;
+    let phase = &pulls.clone().min_by_key(|pull| rank(pull))?.phase;
     let mut sum = PullStatus { phase: phase.clone(), ..PullStatus::default() };
-    for pull in pulls.values() {
+    for pull in pulls {
         let is_ahead = pull.phase == "extracting" && sum.phase != pull.phase;
         sum.current = sum.current.saturating_add(if is_ahead { pull.total } else { pull.current });
         sum.total = sum.total.saturating_add(pull.total);
     }
     Some(sum)
+}
+
+/// The state of a row on the board.
+pub(crate) fn state(pull: &PullStatus) -> String {
+    format!("Pulling {}", format(pull, true))
 }
 
 /// `[=====>    ] downloading 5MB/20MB` on a terminal, and `downloading 25%` in a pipe.

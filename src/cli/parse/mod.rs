@@ -32,6 +32,8 @@ pub(crate) fn check(flag: &FlagInfo<'_>, text: &str) -> Result<(), String> {
         ("string", "resolve-image") => value::resolve_image(text).map(drop),
         ("bool", _) => value::boolean(text).map(drop),
         ("uint", _) => value::uint(text).map(drop),
+        ("seconds", "timeout") if text.starts_with('-') => value::int(text).map(drop),
+        ("seconds", _) => value::seconds(text).map(drop),
         ("int", _) => value::int(text).map(drop),
         ("float", _) => value::float(text).map(drop),
         ("duration", _) => value::duration(text).map(drop),

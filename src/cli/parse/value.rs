@@ -32,6 +32,18 @@ pub(crate) fn duration(text: &str) -> Result<i64, String> {
     duration::parse_positive_duration(text).map_err(|e| e.to_string())
 }
 
+/// A number of seconds, or a duration, which is rounded up to one.
+pub(crate) fn seconds(text: &str) -> Result<u64, String> {
+    let rounded = |nanos: i64| nanos.unsigned_abs().div_ceil(1_000_000_000);
+    let parsed = uint(text).or_else(|_| duration(text).map(rounded));
+    parsed.map_err(|_cause| "write seconds, or a duration such as 90s or 5m".to_owned())
+}
+
+/// As [`seconds`], for the API. A negative number means no limit.
+pub(crate) fn stop_timeout(text: &str) -> Result<String, String> {
+    int(text).map(|it| it.to_string()).or_else(|_| seconds(text).map(|it| it.to_string()))
+}
+
 /// Nano-CPUs.
 pub(crate) fn cpus(text: &str) -> Result<i64, String> {
     units::parse_cpus(text).map_err(|e| e.to_string())
@@ -230,6 +242,9 @@ mod tests {
     #[test]
     fn valid_values_are_parsed() {
         assert_eq!(env("A=b=c"), Ok(("A", Some("b=c"))));
+        assert_eq!(["3", "3s", "2m", "1.5s"].map(seconds), [3, 3, 120, 2].map(Ok));
+        assert!(["-1", "-3s", "3x", ""].iter().all(|it| seconds(it).is_err()));
+        assert_eq!(["-1", "1m"].map(stop_timeout), ["-1", "60"].map(|it| Ok(it.to_owned())));
         assert_eq!(env("A"), Ok(("A", None)));
         assert_eq!(host("h:::1"), Ok(("h".to_owned(), "::1".to_owned())));
         assert_eq!(host("h=[::1]"), Ok(("h".to_owned(), "::1".to_owned())));

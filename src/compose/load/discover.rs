@@ -109,11 +109,8 @@ fn default_files(start: &Path, reader: &mut Reader<'_>, session: &mut Session) -
         }
     }
     if !session.is_incomplete {
-        let message = format!(
-            "no Compose file found; name one with -f (stack: -c), or create one of: {}, {}",
-            NAMES.join(", "),
-            STACK_NAMES.join(", ")
-        );
+        let message = "no Compose file found; change to the folder with compose.yaml, or name the \
+                       file with -f (stack: -c)";
         session.fail(&Location { file: start.display().to_string().into(), line: 0 }, "", message);
         session.diagnostics.found_no_file = true;
     }

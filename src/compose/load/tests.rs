@@ -373,7 +373,7 @@ fn unusable_files_are_explained() {
     ];
     reports += &report(&Options { profiles: strings(&["typo"]), ..defaults() }, &files);
     expect![[r#"
-        /home/app: no Compose file found; name one with -f (stack: -c), or create one of: compose.yaml, compose.yml, docker-compose.yml, docker-compose.yaml, docker-stack.yml, stack.yml
+        /home/app: no Compose file found; change to the folder with compose.yaml, or name the file with -f (stack: -c)
         compose.yaml: the file is empty; define services under "services:"
         compose.yaml:1: this is not a Compose file: expected a mapping with a "services:" key
         compose.yaml:1: services at the top level are the obsolete format of version 1; indent them under a "services:" key

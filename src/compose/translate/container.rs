@@ -17,7 +17,7 @@ use crate::model::service::HOST_GATEWAY;
 const PLACEHOLDERS: [&str; 4] = [".Service.", ".Node.", ".Task.", "index .Service."];
 
 /// Repositories of programs that create containers through the Engine API, and what happens instead.
-const CONTAINER_CREATORS: [(&[&str], &str); 3] = [
+const CONTAINER_CREATORS: [(&[&str], &str); 4] = [
     (
         &["watchtower", "ouroboros"],
         "it stops outdated services and never updates them. Remove it, and schedule 'skep compose \
@@ -28,16 +28,12 @@ const CONTAINER_CREATORS: [(&[&str], &str); 3] = [
         "it cannot start Nextcloud. Use the Compose file of its manual installation",
     ),
     (
-        &[
-            "act_runner",
-            "forgejo/runner",
-            "gitlab-runner",
-            "woodpecker-agent",
-            "portainer-ce",
-            "dockge",
-            "ofelia",
-        ],
+        &["act_runner", "forgejo/runner", "gitlab-runner", "woodpecker-agent", "ofelia"],
         "its features that need new containers fail",
+    ),
+    (
+        &["dockge", "komodo-periphery", "portainer-ce"],
+        "see 'skep help web-managers' for the setup that works",
     ),
 ];
 
@@ -144,7 +140,11 @@ fn image(service: &Field<'_>) -> String {
         service.error("the service has no image: name one with `image`");
     }
     let repository = Reference::parse(&image).map(|it| it.name()).unwrap_or_default();
-    for (names, effect) in CONTAINER_CREATORS {
+    // With skep's CLI under the name `docker`, the program needs no such request.
+    let volumes = service.list("volumes");
+    let has_cli =
+        volumes.iter().any(|it| it.text("target").is_some_and(|it| it.ends_with("/bin/docker")));
+    for (names, effect) in CONTAINER_CREATORS.into_iter().filter(|_| !has_cli) {
         if names.iter().any(|name| repository.ends_with(&format!("/{name}"))) {
             service.warning(format!(
                 "this program creates containers through the Docker socket, which skep does not \

@@ -4,7 +4,7 @@ use super::field::Field;
 use super::{
     Scope, addresses, build, container, defaults, deploy, mounts, networks, payloads, sharing,
 };
-use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::base::collections::BTreeSet;
 use crate::compose::stack::{Condition, Defaults, Dependency, ResolveImage, Service};
 use crate::model::engine::Driver;
 use crate::model::engine::service::{EndpointSpec, ServiceSpec};
@@ -22,7 +22,7 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
     let awaited = dependencies.iter().flatten().filter(|it| it.condition == Condition::Completed);
     let jobs: BTreeSet<String> = awaited.map(|it| it.service.clone()).collect();
     let links = networks::Links::collect(scope);
-    let (mut services, mut container_names) = (Vec::new(), BTreeMap::new());
+    let mut services = Vec::new();
     for ((key, field), depends_on) in fields.iter().zip(dependencies) {
         let name = scope.service_name(key);
         if let Err(error) = Name::new(&name) {
@@ -39,11 +39,6 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
             super::hooks::add_labels(field, &mut service.spec.labels);
             // `up` reads this key from the project.
             field.get("attach");
-            if let Some(name) = field.text("container_name")
-                && let Some(other) = container_names.insert(name, key)
-            {
-                field.error(format!("service {other} has the same container_name: change one"));
-            }
             defaults::apply_compose(scope, key, &mut service);
         } else {
             defaults::apply_swarm(field, &mut service);

@@ -7,6 +7,10 @@
 /// The response header with the name of the code.
 pub const HEADER: &str = "X-Skep-Error-Code";
 
+/// The part of Docker's text for [`ErrorCode::NoLeader`] that skep's own advice makes needless.
+pub const NO_LEADER_ADVICE: &str = " It's possible that too few managers are online. Make sure more \
+    than half of the managers are online.";
+
 crate::named_enum! {
     /// The names are part of the API.
     ErrorCode {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::budgets::sample;
 use crate::client::Docker;
+use crate::node::without_rpc_prefix;
 use crate::node::{CommandOutput, Node};
 
 /// Read-only commands whose output must be identical.
@@ -332,7 +333,7 @@ impl Clients {
     }
 
     fn outputs_match(&self, (ours, theirs): &(CommandOutput, CommandOutput)) -> bool {
-        let stderr_matches = !self.compare_stderr || ours.err == theirs.err;
+        let stderr_matches = !self.compare_stderr || ours.err == without_rpc_prefix(&theirs.err);
         stderr_matches && ours.out == theirs.out && ours.code == theirs.code
     }
 

@@ -65,7 +65,7 @@ fn missing_or_used_network_is_reported() {
     ]);
     expect![[r#"
         ov2
-        [stderr] Error response from daemon: rpc error: code = FailedPrecondition desc = network qo0 is in use by service qm6
+        [stderr] Error response from daemon: network qo0 is in use by service qm6
         [stderr] Error: No such network: nope
         [rc=1]
     "#]]
@@ -83,7 +83,8 @@ fn missing_or_used_network_is_reported() {
         "{prompt}"
     );
     expect![[r#"
-        [stderr] skep: 'skep network connect' is a Docker command that skep does not support yet
+        [stderr] skep: 'skep network connect' is a Docker command that skep does not support
+        [stderr] A container's networks are part of its definition: change `networks` in the Compose file, or use 'skep service update --network-add' or '--network-rm'.
         [rc=1]
     "#]]
     .assert_eq(&mock.run(&["network", "connect", "a", "b"]));

@@ -92,6 +92,7 @@ fn both_clients_manage_secrets_and_configs_alike() {
             docker.command(args).stdin(node.input(input)).output().expect("docker"),
         )
     });
+    let theirs = crate::node::without_rpc_prefix(&theirs);
     let ours = ours.lines().filter(|line| with_errors || !line.starts_with("[stderr]"));
     for (ours, theirs) in String::from_iter(ours.flat_map(|it| [it, "\n"]))
         .split("\n\n$ ")

@@ -46,7 +46,7 @@ fn stop_run_and_down_follow_the_data_through_a_power_cut() {
     cluster.set_link(1, "down");
     cluster.wait_state(0, 1, "down");
     assert!(project.exits(1, "up -d").err.contains("is down"));
-    assert!(project.exits(1, "down -v").err.contains("cannot reach volume app_data"));
+    assert!(project.exits(1, "down -v").err.contains("cannot reach volume data"));
     cluster.set_link(1, "up");
     cluster.wait_state(0, 1, "ready");
     project.ok("down -v");
@@ -143,12 +143,14 @@ fn a_migration_is_repeated_only_by_the_next_up() {
     for (node, other) in [(&worker, &manager), (&manager, &worker)] {
         set(other, "pause");
         let mut up = project.command("up -d").stderr(Stdio::null()).spawn().unwrap();
-        project.node.wait("the job", || (project.states() == "migrate=running").then_some(()));
+        project
+            .node
+            .wait("the job", || project.states().starts_with("migrate=running").then_some(()));
         set(other, "active");
         set(node, "drain");
         project.node.wait("the end of the command", || up.try_wait().unwrap());
         assert_eq!(up.wait().unwrap().code(), Some(1));
-        assert_eq!(project.states(), "migrate=exited");
+        assert_eq!(project.states(), "migrate=exited web=created");
     }
 }
 
@@ -173,8 +175,8 @@ fn a_container_keeps_its_id_files_and_log_until_it_is_recreated() {
         assert_eq!(node.ok(&words("ps -aq --no-trunc --filter name=app-app")), id);
     };
     await_run(project.node, 1);
-    for (action, count) in [("kill", 2), ("restart", 3)] {
-        project.node.ok(&[action, &id]);
+    for (actions, count) in [(&["kill", "start"][..], 2), (&["restart"], 3)] {
+        actions.iter().for_each(|action| _ = project.node.ok(&[action, &id]));
         await_run(project.node, count);
     }
     project.node.ok(&["stop", &id, "app-pool-2"]);

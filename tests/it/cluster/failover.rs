@@ -164,10 +164,9 @@ fn local_tasks_stay_accessible_without_a_quorum() {
         (logs, [list, exec].map(|thread| thread.join().expect("a refusal")))
     });
     for refused in errors {
-        let docker = "Error response from daemon: rpc error: code = Unknown desc = The swarm does \
-            not have a leader.";
+        let cause = "Error response from daemon: The swarm does not have a leader. Unreachable";
         let missing = format!("Unreachable managers: {other} ({}).", address(1));
-        assert!(refused.err.starts_with(docker) && refused.err.contains(&missing), "{refused:?}");
+        assert!(refused.err.starts_with(cause) && refused.err.contains(&missing), "{refused:?}");
         assert!(refused.err.contains("'skep takeover'"), "{refused:?}");
     }
     assert_eq!((logs.code, logs.out.lines().count()), (0, 1), "{logs:?}");

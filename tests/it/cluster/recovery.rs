@@ -33,8 +33,7 @@ fn forced_recovery_keeps_containers_running() {
         cluster.nodes[n].kill_daemon();
     }
     let refused = cluster.nodes[0].fails(&create_args("more"));
-    let text = "The swarm does not have a leader. It's possible that too few managers are online. \
-        Make sure more than half of the managers are online.";
+    let text = "The swarm does not have a leader. Unreachable managers: ";
     assert!(refused.err.contains(text), "{refused:?}");
 
     let output = cluster.nodes[0].ok(&["init", "--force-new-cluster"]);

@@ -48,7 +48,8 @@ fn shared_namespaces_outlive_their_owner() {
     assert_shared();
     node.ok(&["exec", "app_owner", "sh", "-c", "echo '# edited' >>/etc/resolv.conf"]);
     wait_output(node, "app_monitor", "cat /etc/resolv.conf", "# edited");
-    node.ok(&["kill", "app_owner"]);
+    let pid = node.ok(&["container", "inspect", "--format", "{{.State.Pid}}", "app_owner"]);
+    run_checked(node.command("busybox").args(["kill", "-9", &pid]));
     assert_shared();
     node.ok(&["service", "update", "-q", "--force", "--update-order", "start-first", "app_owner"]);
     assert_shared();

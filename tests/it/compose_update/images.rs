@@ -110,7 +110,7 @@ fn a_repaired_migration_takes_its_server_along_and_a_rollback_follows_down() {
     release(&project, "web", 2, script);
     assert_reports(&project, 1, FAILING_UPDATE, "The new images stay");
     project.ok("down");
-    assert_reports(&project, 1, "update --rollback", "run 'skep compose create'");
+    assert_reports(&project, 1, "update --rollback", "Run 'skep compose create'");
     ["create", "update --rollback --monitor 1", "up -d"].iter().for_each(|it| _ = project.ok(it));
     assert_eq!((version(&project, "web"), log(&project).matches("job2").count()), ("1".into(), 1));
 

@@ -21,9 +21,9 @@ const UPDATE: &str = "-p app update --monitor 1";
 /// For an update that must fail. The long period makes that independent of the machine's speed.
 const FAILING_UPDATE: &str = "-p app update --monitor 60";
 
-const REGISTRY: &str = "10.9.0.1:5000";
+pub(crate) const REGISTRY: &str = "10.9.0.1:5000";
 
-fn start(workers: usize) -> (Cluster, Registry) {
+pub(crate) fn start(workers: usize) -> (Cluster, Registry) {
     assert!(REGISTRY.starts_with(&address(0)));
     let nodes = (0..=workers).map(|_| Node::start_with(&["--insecure-registry", REGISTRY]));
     let cluster = Cluster::from_nodes(nodes.collect()).into_swarm(&vec!["worker"; workers]);
@@ -37,7 +37,7 @@ fn project<'a>(cluster: &'a Cluster, services: &str) -> Project<'a> {
 }
 
 /// Pushes an image that runs `script` with `$V` set to `version`, and then sleeps.
-fn release(project: &Project<'_>, name: &str, version: u32, script: &str) {
+pub(crate) fn release(project: &Project<'_>, name: &str, version: u32, script: &str) {
     let command = ["sh", "-c", &format!("trap exit TERM; {script}\nsleep 999 & wait")];
     push(project, name, &json!({"Cmd": command, "Env": ["PATH=/bin", format!("V={version}")]}));
 }

@@ -112,7 +112,7 @@ fn a_lasting_error_is_retried_and_not_blamed_on_the_name() {
     for (status, expected_gets, advice) in [
         (429, &[5, 6][..], "its registry failed"),
         (503, &[5], "its registry failed"),
-        (404, &[1], "correct its name"),
+        (404, &[1], "Correct its name"),
     ] {
         // After one slow lookup, the next makes a single attempt.
         let registry = MockRegistry::start(move |_, before| {

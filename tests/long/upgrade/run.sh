@@ -253,12 +253,12 @@ enable_features_after_level_1() {
   local service=(--name new --mode global --mount "type=bind,src=$swarm_dir/created,dst=/new,bind-create-src" nginx:local)
   assert_refused "upgrade skep on manager pi$last" create 1 "${service[@]}"
   switch_to "$NEW" "$last"
-  assert_refused "run 'skep upgrade --finalize'" create "$last" "${service[@]}"
+  assert_refused "skep upgrade --finalize" create "$last" "${service[@]}"
   prints "not stored below feature level" create "$last" --name early --replicas 0 --log-driver journald nginx:local ||
     die "no warning about a setting that is not stored"
   on 1 volume create movable >/dev/null
-  assert_refused "run 'skep upgrade --finalize'" on 1 volume move movable "pi$last"
-  assert_refused "run 'skep upgrade --finalize'" on 1 update --floating-ip 10.9.1.200
+  assert_refused "skep upgrade --finalize" on 1 volume move movable "pi$last"
+  assert_refused "skep upgrade --finalize" on 1 update --floating-ip 10.9.1.200
   on "$last" upgrade --finalize
   on 1 update --floating-ip 10.9.1.200 >/dev/null
   wait_for "a manager to hold the floating IP" has_floating_ip_holder

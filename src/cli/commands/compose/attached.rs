@@ -9,16 +9,19 @@ use super::logs;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::args::compose::Up;
 use crate::cli::attach::signals::{self, INTERRUPTED};
+use crate::cli::board::{self, Mark};
 use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::deploy::apply::stop;
 use crate::cli::deploy::options::DeployOptions;
 use crate::cli::deploy::select::{full_names, position};
+use crate::cli::deploy::spec::row_name;
 use crate::cli::deploy::spec::{dependencies, key_of};
 use crate::cli::deploy::wait::replicas;
 use crate::cli::deploy::{cluster, deploy_observed};
 use crate::cli::error::{CliError, exit_with, plain, report};
 use crate::cli::output::age::parse_micros;
+use crate::cli::output::task_pull;
 use crate::cli::tasks::{ObservedTask, describe};
 use crate::compose::node::Value;
 use crate::compose::project::Project;
@@ -194,7 +197,7 @@ impl<'a> Attached<'a> {
             IS_INTERRUPTED.store(true, Ordering::Relaxed);
             if count > 1 {
                 for service in list(&client, &project, &names).unwrap_or_default() {
-                    report(stop::stop_containers(&client, &project, &service, 0));
+                    report(stop::stop_containers(&client, &project, &service.id, 0));
                 }
             }
         }))
@@ -209,6 +212,7 @@ impl<'a> Attached<'a> {
             self.ended
                 .extend(state.tasks.iter().filter(|it| it.has_ended()).map(|it| it.id.clone()));
         }
+        advance_rows(&state, &self.project);
         self.ended.retain(|id| state.tasks.iter().any(|task| task.id == *id));
         let mut tasks: Vec<_> =
             state.tasks.iter().filter(|it| !self.ended.contains(&it.id)).collect();
@@ -290,6 +294,24 @@ impl<'a> Attached<'a> {
             self.abort_status.get_or_insert(status);
         }
         Ok(())
+    }
+}
+
+/// Follows the services that the deploy has written until they start.
+fn advance_rows(state: &State, project: &str) {
+    for service @ Service { spec, .. } in &state.services {
+        let replicas = replicas::of(service, &state.tasks);
+        let tasks = || replicas.iter().map(|it| it.task);
+        let has_started = match replicas.is_empty() {
+            true => !spec.schedule.is_empty() || spec.mode.count() == Some(0),
+            false => tasks().all(|it| it.spec == spec.task_template && it.verdict.has_started()),
+        };
+        let name = row_name(&spec.name, project);
+        match task_pull::combined(tasks().map(|it| &**it)) {
+            _ if has_started => board::advance(name, Mark::Done, "Started"),
+            Some(pull) => board::advance(name, Mark::Working, &task_pull::state(&pull)),
+            None => {}
+        }
     }
 }
 

@@ -104,9 +104,8 @@ pub(super) fn port(args: &Port, files: LoadOptions, ctx: &mut Context) -> Result
 pub(super) fn kill(args: &Kill, mut project: Deployed, ctx: &mut Context) -> Result<(), CliError> {
     project.file.take_if(|_| args.remove_orphans);
     let names = project.container_names(&ctx.client, &[RunState::Running, RunState::Paused])?;
-    let signal = args.signal.as_deref().unwrap_or("KILL").to_uppercase();
-    if !matches!(signal.trim_start_matches("SIG"), "KILL" | "9") {
-        return container::post_each(&names, &format!("kill?signal={}", encode(&signal)), ctx);
+    if let Some(signal) = args.signal.as_ref().filter(|it| !container::is_kill(Some(it))) {
+        return container::post_each(&names, &format!("kill?signal={}", encode(signal)), ctx);
     }
     container::post_each(&names, "stop?signal=KILL", ctx)?;
     stop::stop(ctx, &project.name, project.selected(), None)

@@ -104,6 +104,15 @@ fn roll_out(
     names: &BTreeSet<String>,
     options: DeployOptions,
 ) -> Result<(), CliError> {
+    let in_file = deployed.file.iter().flat_map(|it| it.root.entries_at("services")).map(|it| it.0);
+    let is_missing = |key: &&str| deployed.services.iter().all(|it| key_of(&it.spec) != *key);
+    let missing = Vec::from_iter(in_file.filter(is_missing).filter(|_| deployed.keys.is_empty()));
+    if !missing.is_empty() {
+        let names = missing.join(", ");
+        ctx.print_error(&format!(
+            "WARNING: no container exists for {names}: 'skep compose up -d' creates it"
+        ))?;
+    }
     // A running container would keep the old files, and a later `up` would see no reason to restart it.
     let is_stopped =
         |name: &String| deployed.services.iter().any(|it| it.spec.name == *name && it.spec.stopped);

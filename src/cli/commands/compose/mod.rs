@@ -25,6 +25,7 @@ mod up;
 mod update;
 
 use crate::cli::args::compose::{Compose, ComposeCommand, Up, Update};
+use crate::cli::board::{self, Style};
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::apply::stop;
 use crate::cli::deploy::deployed::Deployed;
@@ -51,7 +52,13 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
     if args.compatibility {
         ctx.print_error("WARNING: --compatibility has no effect")?;
     }
-    ctx.progress = progress_destination(args.progress);
+    let variable = |name: &str| std::env::var(name).unwrap_or_default();
+    let progress = args.progress.unwrap_or_else(|| variable("COMPOSE_PROGRESS"));
+    let ansi = args.ansi.unwrap_or_else(|| variable("COMPOSE_ANSI"));
+    let mut style = style(&progress, &ansi, &variable);
+    style.has_colour &= !matches!(args.command, ComposeCommand::Up(Up { no_color: true, .. }));
+    board::set_style(style);
+    ctx.progress = progress_destination(&progress, &variable);
     let command = match args.command {
         command if !args.dry_run => command,
         ComposeCommand::Create(args) => dry_run(up::for_create(args)),
@@ -64,7 +71,25 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
     if ctx.client.has_local_view() {
         return dispatch_locally(command, files, ctx);
     }
+    if has_board(&command) && ctx.progress == Destination::Stderr {
+        return board::open_for(|| dispatch(command, files, ctx));
+    }
     dispatch(command, files, ctx)
+}
+
+const fn has_board(command: &ComposeCommand) -> bool {
+    use ComposeCommand as C;
+    match command {
+        C::Up(Up { dry_run, .. }) | C::Update(Update { dry_run, .. }) => !*dry_run,
+        C::Create(_)
+        | C::Down(_)
+        | C::Pull(_)
+        | C::Restart(_)
+        | C::Scale(_)
+        | C::Start(_)
+        | C::Stop(_) => true,
+        _ => false,
+    }
 }
 
 fn dispatch_locally(
@@ -93,9 +118,17 @@ fn dry_run(args: Up) -> ComposeCommand {
     ComposeCommand::Up(Up { dry_run: true, ..args })
 }
 
-fn progress_destination(flag: Option<String>) -> Destination {
-    let variable = |name| std::env::var(name).unwrap_or_default();
-    match flag.unwrap_or_else(|| variable("COMPOSE_PROGRESS")).as_str() {
+fn style(progress: &str, ansi: &str, variable: &dyn Fn(&str) -> String) -> Style {
+    let is_live = match (progress, ansi) {
+        ("plain" | "json", _) | (_, "never") => Some(false),
+        ("tty", _) | (_, "always") => Some(true),
+        _ => (variable("TERM") == "dumb").then_some(false),
+    };
+    Style { is_live, has_colour: variable("NO_COLOR").is_empty() }
+}
+
+fn progress_destination(progress: &str, variable: &dyn Fn(&str) -> String) -> Destination {
+    match progress {
         "quiet" | "none" => Destination::Nowhere,
         _ if value::boolean(&variable("COMPOSE_STATUS_STDOUT")) == Ok(true) => Destination::Stdout,
         _ => Destination::Stderr,

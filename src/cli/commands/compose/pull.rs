@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
-use crate::base::collections::BTreeSet;
+use crate::base::collections::BTreeMap;
 use crate::cli::args::compose::Pull;
 use crate::cli::args::image::Pull as ImagePull;
+use crate::cli::board::{self, Mark};
 use crate::cli::client::encode;
 use crate::cli::context::{Context, Destination};
 use crate::cli::credentials::registry_auth;
@@ -12,7 +13,7 @@ use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::options::parse_pull_policy;
 use crate::cli::deploy::plan::variants::manifest_for;
 use crate::cli::deploy::select::load_project;
-use crate::cli::error::CliError;
+use crate::cli::error::{self, CliError};
 use crate::cli::images::{self, Stored};
 use crate::compose::load::Need;
 use crate::compose::node::Node;
@@ -36,18 +37,26 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
         let is_ignored = args.ignore_buildable && service.get("build").is_some();
         !(policy == Some(ResolveImage::Never) || is_ignored || (may_skip && is_present()))
     };
-    let selected = services().filter(|(key, _)| !project.skipped.contains(*key));
-    let images = selected.filter_map(|(_, it)| {
-        let name = it.str_at("image").filter(|name| is_needed(it, name))?;
+    let mut images: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    let ctx = &mut ctx.redirected(if args.quiet { Destination::Nowhere } else { ctx.progress });
+    for (key, service) in services().filter(|(key, _)| !project.skipped.contains(*key)) {
+        let Some(name) = service.str_at("image").filter(|name| is_needed(service, name)) else {
+            ctx.show(key, Mark::Done, "Skipped");
+            continue;
+        };
+        ctx.show(key, Mark::Working, "Waiting");
         // The tag ends at the index if any service needs that.
-        Some((name, Reverse(it.str_at("platform"))))
-    });
+        images.entry((name, Reverse(service.str_at("platform")))).or_default().push(key.to_owned());
+    }
     let mut has_failed = false;
-    for (name, Reverse(platform)) in BTreeSet::from_iter(images) {
-        let destination = if args.quiet { Destination::Nowhere } else { ctx.progress };
+    for ((name, Reverse(platform)), keys) in images {
         let platform = platform.and_then(Platform::parse);
-        if let Err(error) = pull(name, platform, args.quiet, &mut ctx.redirected(destination)) {
-            ctx.print_error(&format!("{name}: {error}"))?;
+        let result = pull(name, platform, args.quiet, &mut ctx.for_pull(keys.clone()));
+        let (mark, state) =
+            if result.is_ok() { (Mark::Done, "Pulled") } else { (Mark::Failed, "Failed") };
+        keys.iter().for_each(|key| board::advance(key, mark, state));
+        if let Err(error) = result {
+            error::print(&format!("{name}: {error}"))?;
             has_failed |= !services()
                 .any(|(_, it)| it.get("build").is_some() && it.str_at("image") == Some(name));
         }

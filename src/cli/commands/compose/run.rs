@@ -7,14 +7,13 @@ use crate::cli::args::compose::Run;
 use crate::cli::client::Client;
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::one_off::definition::{await_client, check_name};
+use crate::cli::deploy::one_off::definition::await_client;
 use crate::cli::deploy::one_off::{self, Session};
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
 use crate::cli::deploy::select::{load_stack, position};
 use crate::cli::deploy::wait::{is_idle, replicas};
 use crate::cli::deploy::{cluster, deploy};
 use crate::cli::error::{CliError, report};
-use crate::compose::project::is_enabled;
 use crate::model::compose_labels::CONTAINER_NAME;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{Service, ServiceSpec};
@@ -27,7 +26,7 @@ const KEPT_MAX: usize = 5;
 pub(super) fn run(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
     let progress =
         &mut ctx.redirected(if args.quiet { Destination::Nowhere } else { ctx.progress });
-    args.name.iter().try_for_each(|name| check_name(&ctx.client, name))?;
+    args.name.iter().try_for_each(|name| one_off::take_name(ctx, name))?;
     let job = create(args, files, progress)?;
     let (detach, remove, quiet) = (args.detach, args.rm, args.quiet || args.quiet_pull);
     let session = Session { detach, remove, quiet, failure_status: 1, ..Session::default() };
@@ -86,7 +85,7 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
         extended.services.push(job);
         let options = DeployOptions {
             prune: args.remove_orphans,
-            ignore_orphans: is_enabled(&project.environment, "COMPOSE_IGNORE_ORPHANS"),
+            ignore_orphans: true,
             quiet: args.quiet_pull,
             resolve_image: parse_pull_policy(args.pull.as_deref())?,
             with_registry_auth: true,

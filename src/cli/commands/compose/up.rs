@@ -72,6 +72,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     let mut options = DeployOptions {
         goal,
         timeout: args.wait_timeout.filter(|seconds| *seconds > 0),
+        stop_timeout: args.timeout,
         dry_run: args.dry_run,
         quiet: args.quiet_pull,
         prune: args.remove_orphans || is_enabled(&project.environment, "COMPOSE_REMOVE_ORPHANS"),
@@ -140,7 +141,7 @@ fn renew_volumes(
     let deployed: Vec<Service> = cluster::list(&ctx.client, "/services", &stack.name)?;
     let removed: Vec<_> = deployed.iter().filter(|it| named.contains(&it.spec.name)).collect();
     if !removed.is_empty() {
-        stop::remove(ctx, &stack.name, &removed, None)?;
+        stop::remove(ctx, &stack.name, &removed, options.stop_timeout)?;
     }
     let specs = stack.services.iter().map(|it| &it.spec).filter(|it| named.contains(&it.name));
     volumes::remove_anonymous(ctx, &stack.name, specs)

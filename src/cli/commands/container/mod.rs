@@ -50,7 +50,7 @@ pub(crate) fn run(command: ContainerCommand, ctx: &mut Context) -> Result<(), Cl
             ctx.print_line(&wait(&ctx.client, name)?.to_string())
         }),
         ContainerCommand::Inspect(args) => inspect(&args, ctx),
-        ContainerCommand::Kill(args) if args.signal.is_none() => {
+        ContainerCommand::Kill(args) if is_kill(args.signal.as_deref()) => {
             for_each(&args.containers, ctx, &kill)
         }
         ContainerCommand::Kill(args) => {
@@ -113,12 +113,23 @@ fn post(name: &str, action: &str, ctx: &mut Context) -> Result<(), CliError> {
     ctx.print_line(name)
 }
 
-/// Also waits a moment for the managers to learn of the exit, which frees the container's ports.
+/// Whether the value of `--signal` means SIGKILL.
+pub(super) fn is_kill(signal: Option<&str>) -> bool {
+    matches!(signal.unwrap_or("KILL").to_uppercase().trim_start_matches("SIG"), "KILL" | "9")
+}
+
+/// As in Docker, a container of `run` or `compose up` stays down. Also waits a moment for the
+/// managers to learn of the exit, which frees the container's ports.
 fn kill(name: &str, ctx: &mut Context) -> Result<(), CliError> {
     let container: ContainerInspect =
         ctx.client.get(&container_path(name, "json")).unwrap_or_default();
-    ctx.client.stream("POST", &container_path(name, "kill"), Payload::None)?;
-    let (labels, start) = (&container.config.labels, Instant::now());
+    let labels = &container.config.labels;
+    let would_restart = ServiceKind::of(labels).is_compose()
+        && container.state.running
+        && container.host_config.restart_policy.name != "no";
+    let action = if would_restart { "stop?signal=KILL" } else { "kill" };
+    ctx.client.stream("POST", &container_path(name, action), Payload::None)?;
+    let start = Instant::now();
     let has_ports =
         ServiceKind::of(labels).is_compose() && !container.host_config.port_bindings.is_empty();
     while let Some(id) = labels.get(DETAIL_TASK).filter(|_| has_ports)

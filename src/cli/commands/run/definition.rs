@@ -2,22 +2,28 @@
 
 use serde_json::{Value, json};
 
+use crate::cli::args::image::Pull;
 use crate::cli::args::run::ContainerFlags;
-use crate::cli::client::{Client, container_path};
+use crate::cli::client::{Client, container_path, encode};
+use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::one_off::definition::{KEY, mark_binds_local, translate};
+use crate::cli::deploy::options::parse_pull_policy;
 use crate::cli::deploy::spec::container;
 use crate::cli::error::{CliError, plain};
+use crate::cli::images::{self, Stored};
 use crate::cli::input::environment;
 use crate::cli::parse::{mount, value};
-use crate::compose::stack::{Service, Stack};
+use crate::compose::stack::{ResolveImage, Service, Stack};
+use crate::compose::translate::clean;
 use crate::model::compose_labels::CONFIG_FILES;
 use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::container_spec::Mount;
+use crate::model::engine::image::ImageInspect;
 use crate::model::volume::is_anonymous;
 
 /// `words` has the image and the command.
 pub(super) fn stack(
-    client: &Client,
+    ctx: &Context,
     project: &str,
     flags: &ContainerFlags,
     words: &[String],
@@ -26,6 +32,9 @@ pub(super) fn stack(
     let mut service = json!({ "image": words[0], "container_name": name, "restart": "no" });
     copy_flags(flags, &mut service);
     convert_flags(flags, &words[1..], &mut service)?;
+    if flags.publish_all {
+        service["ports"] = json!(with_exposed_ports(ctx, flags, &words[0])?);
+    }
     let mut root = json!({});
     add_networks(flags, &mut service, &mut root)?;
     let mut stack = translate(project, service, root)?;
@@ -35,13 +44,14 @@ pub(super) fn stack(
     for network in &mut service.spec.task_template.networks {
         network.aliases.retain(|it| it != KEY || it == name);
     }
-    complete_mounts(client, flags, service)?;
+    complete_mounts(&ctx.client, flags, service)?;
     Ok(stack)
 }
 
 /// Sets the keys that have the syntax of their flags.
 fn copy_flags(flags: &ContainerFlags, service: &mut Value) {
     let texts = [
+        ("cgroup", &flags.cgroupns),
         ("cpu_shares", &flags.cpu_shares),
         ("cpus", &flags.cpus),
         ("domainname", &flags.domainname),
@@ -119,6 +129,30 @@ fn convert_flags(
     Ok(())
 }
 
+/// The values of `--publish`, and the exposed ports that none of them publishes.
+fn with_exposed_ports(
+    ctx: &Context,
+    flags: &ContainerFlags,
+    image: &str,
+) -> Result<Vec<String>, CliError> {
+    let policy = parse_pull_policy(flags.pull.as_deref())?;
+    let is_missing = images::inspect(&ctx.client, image).is_none();
+    if policy == Some(ResolveImage::Always) || (is_missing && policy != Some(ResolveImage::Never)) {
+        let request =
+            Pull { quiet: true, image: image.to_owned(), platform: flags.platform.clone() };
+        images::pull(&request, Stored::Trust, &mut ctx.redirected(Destination::Nowhere))?;
+    }
+    let found: ImageInspect = ctx.client.get(&format!("/images/{}/json", encode(image)))?;
+    let target = |text: &str| text.rsplit(':').next().unwrap_or(text).replace("/tcp", "");
+    let mut ports = flags.publish.clone();
+    for port in found.config.exposed_ports.keys().chain(&flags.expose) {
+        if ports.iter().all(|it| target(it) != target(port)) {
+            ports.push(port.clone());
+        }
+    }
+    Ok(ports)
+}
+
 fn add_networks(
     flags: &ContainerFlags,
     service: &mut Value,
@@ -156,9 +190,13 @@ fn complete_mounts(
 ) -> Result<(), CliError> {
     let mounts = &mut container(&mut service.spec).mounts;
     for text in &flags.mount {
-        mounts.push(
-            mount::parse(text).map_err(|it| plain(format!("invalid --mount {text:?}: {it}")))?,
-        );
+        let invalid = |cause: String| plain(format!("invalid --mount {text:?}: {cause}"));
+        let mut mount = mount::parse(text).map_err(invalid)?;
+        if mount.r#type == "bind" && mount.source.starts_with('.') {
+            let path = std::path::absolute(&mount.source).map_err(|it| invalid(it.to_string()))?;
+            mount.source = clean(&path).display().to_string();
+        }
+        mounts.push(mount);
     }
     mark_binds_local(client, service);
     let mounts = &mut container(&mut service.spec).mounts;

@@ -14,9 +14,7 @@ use crate::cli::client::{Client, container_path, data, services};
 pub(super) use crate::cli::commands::run::removal::prune;
 pub(super) use crate::cli::commands::run::removal::remove;
 use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::one_off::definition::{
-    KEY, await_client, check_name, make_one_off, share_volumes,
-};
+use crate::cli::deploy::one_off::definition::{KEY, await_client, make_one_off, share_volumes};
 use crate::cli::deploy::one_off::{self, Session, fail, project_of};
 use crate::cli::deploy::options::{DeployOptions, parse_pull_policy};
 use crate::cli::deploy::{cluster, deploy};
@@ -107,8 +105,8 @@ fn write(
 ) -> Result<Service, CliError> {
     let client = &ctx.client;
     check_level(client)?;
-    flags.name.iter().try_for_each(|name| check_name(client, name))?;
-    let mut stack = definition::stack(client, project, flags, words)?;
+    flags.name.iter().try_for_each(|name| one_off::take_name(ctx, name))?;
+    let mut stack = definition::stack(ctx, project, flags, words)?;
     adjust(&mut stack.services[0])?;
     let options = DeployOptions {
         resolve_image: parse_pull_policy(flags.pull.as_deref())?,

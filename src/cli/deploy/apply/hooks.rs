@@ -5,6 +5,7 @@
 
 use crate::cli::args::exec::Exec;
 use crate::cli::attach::exec;
+use crate::cli::board;
 use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
@@ -34,7 +35,7 @@ pub(crate) fn run(
                 workdir: Some(hook.working_dir),
                 ..Exec::default()
             };
-            exec::run(&request, ctx).map_err(|error| {
+            board::hidden(|| exec::run(&request, ctx)).map_err(|error| {
                 let key = label.trim_start_matches("skep.");
                 plain(format!("a {key} hook of service {} has failed: {error}", spec.name))
             })?;

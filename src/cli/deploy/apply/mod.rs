@@ -1,9 +1,11 @@
 //! Writes a plan to the cluster.
 
 mod addresses;
+mod display;
 pub(crate) mod files;
 pub(crate) mod hooks;
 pub(crate) mod project_files;
+mod replacement;
 pub(crate) mod rollout;
 mod standbys;
 pub(crate) mod stop;
@@ -14,9 +16,10 @@ use super::options::{DeployOptions, Goal};
 use super::plan::payloads::PayloadPlan;
 use super::plan::services::ServicePlan;
 use super::plan::{Plan, kill_switch_note};
-use super::spec::{container, image_of, stack_of};
+use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;
 use crate::base::collections::BTreeMap;
+use crate::cli::board::Mark;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::cli::images::move_tags;
@@ -49,12 +52,7 @@ pub(super) fn apply(
         }
     }
     // A renamed service takes over the ports and volumes of the removed one.
-    plan.prune.iter().try_for_each(|service| service.apply(ctx))?;
-    let pruned = |id: &str| plan.prune.iter().any(|service| service.id == id);
-    if !plan.prune.is_empty() {
-        wait_until_stopped(ctx, &plan.stack, pruned)?;
-    }
-    plan.prune.iter().try_for_each(|service| service.release_binds(&ctx.client))?;
+    prune(ctx, &plan, options.stop_timeout)?;
     files::copy(&plan.data, ctx)?;
     for claim in &plan.data.claims {
         let claimed = ctx.client.post("/skep/bind-claims", claim);
@@ -78,9 +76,25 @@ pub(super) fn apply(
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
 }
 
+fn prune(ctx: &mut Context, plan: &Plan, timeout: Option<u64>) -> Result<(), CliError> {
+    let rows = || plan.prune.iter().map(|it| row_name(&it.name, &plan.stack));
+    rows().for_each(|name| ctx.show(name, Mark::Working, "Removing"));
+    for service in &plan.prune {
+        if let Some(seconds) = timeout {
+            stop::stop_containers(&ctx.client, &plan.stack, &service.id, seconds)?;
+        }
+        service.apply(ctx)?;
+    }
+    if !plan.prune.is_empty() {
+        wait_until_stopped(ctx, &plan.stack, |id| plan.prune.iter().any(|it| it.id == id))?;
+    }
+    rows().for_each(|name| ctx.show(name, Mark::Done, "Removed"));
+    plan.prune.iter().try_for_each(|service| service.release_binds(&ctx.client))
+}
+
 fn create_networks(ctx: &mut Context, plan: &Plan) -> Result<(), CliError> {
     for network in &plan.networks {
-        ctx.print_line(&format!("Creating network {}", network.name))?;
+        ctx.print_step(&format!("Creating network {}", network.name))?;
         let created = ctx.client.post("/networks/create", network);
         created.map_err(failed_to("create", "network", &network.name))?;
     }
@@ -95,12 +109,12 @@ fn write_payloads(
     let kind = plan.kind;
     let mut ids = BTreeMap::new();
     for spec in &plan.create {
-        ctx.print_line(&format!("Creating {kind} {}", spec.name))?;
+        ctx.print_step(&format!("Creating {kind} {}", spec.name))?;
         let created = ctx.client.post_json::<Created>(&format!("/{kind}s/create"), spec);
         ids.insert(spec.name.clone(), created.map_err(failed_to("create", kind, &spec.name))?.id);
     }
     for payload in &plan.relabel {
-        ctx.print_line(&format!("Updating {kind} {}", payload.spec.name))?;
+        ctx.print_step(&format!("Updating {kind} {}", payload.spec.name))?;
         let path = format!("/{kind}s/{}/update?version={}", payload.id, payload.version.index);
         ctx.client.post(&path, &payload.spec).map_err(failed_to(
             "update",

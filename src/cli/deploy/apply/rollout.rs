@@ -2,27 +2,28 @@
 
 use std::time::{Duration, Instant};
 
-use super::{failed_to, hooks};
-use crate::base::collections::{BTreeMap, BTreeSet};
+use super::display::Display;
+use super::{failed_to, hooks, replacement};
+use crate::base::collections::BTreeMap;
 use crate::cli::client::query::Filters;
 use crate::cli::client::{encode, services};
-use crate::cli::context::{Context, columns};
+use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::options::{DeployOptions, Goal};
 use crate::cli::deploy::plan::Plan;
 use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::spec::image_of;
+use crate::cli::deploy::spec::{image_of, key_of};
 use crate::cli::deploy::wait::progress::Progress;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
+use crate::cli::message::command_line;
 use crate::cli::node_warnings;
-use crate::cli::output::screen::Screen;
-use crate::cli::output::task_pull;
-use crate::cli::tasks::{describe, failed_task};
-use crate::cli::text::ellipsis;
+use crate::cli::tasks::{ObservedTask, describe, failed_task};
 use crate::compose::stack::{Condition, Defaults};
 use crate::model::compose_labels::POST_START;
 use crate::model::engine::service::Service;
+use crate::model::kind::ServiceKind;
+use crate::model::verdict::Verdict;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -51,9 +52,7 @@ pub(crate) struct Rollout<'a> {
     progress: BTreeMap<&'a str, Progress>,
     /// Services that are not written because a dependency failed, and why.
     skipped: BTreeMap<&'a str, String>,
-    /// The messages that were printed and must not be repeated.
-    announced: BTreeSet<String>,
-    screen: Screen,
+    display: Display<'a>,
 }
 
 impl<'a> Rollout<'a> {
@@ -66,14 +65,13 @@ impl<'a> Rollout<'a> {
             hooked: Vec::new(),
             progress: BTreeMap::new(),
             skipped: BTreeMap::new(),
-            announced: BTreeSet::new(),
-            screen: Screen::default(),
+            display: Display::new(plan, options),
         }
     }
 
     pub(crate) fn run(mut self, ctx: &mut Context, observer: Observer<'_>) -> Result<(), CliError> {
         let before = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
-        let mut start = None;
+        let (mut start, mut snapshot) = (None, Snapshot::default());
         loop {
             if !observer(ctx)? {
                 return Ok(());
@@ -82,12 +80,12 @@ impl<'a> Rollout<'a> {
             if self.pending.is_empty() && self.hooked.is_empty() && !self.attached {
                 break;
             }
-            let snapshot = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
+            snapshot = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
             let now = start.map_or(0, |start: Instant| start.elapsed().as_millis());
             start.get_or_insert_with(Instant::now);
             self.step(ctx, u64::try_from(now).unwrap_or(u64::MAX), &snapshot);
             self.run_hooks(ctx, &before)?;
-            self.draw(ctx)?;
+            self.display.draw(ctx, &self.progress)?;
             let has_settled = |it: &Progress| it.converged || it.failure.is_some();
             if self.pending.is_empty() && self.progress.values().all(has_settled) {
                 break;
@@ -96,15 +94,17 @@ impl<'a> Rollout<'a> {
                 let waiting = self.progress.iter().filter(|it| !it.1.converged).map(|it| *it.0);
                 let names: Vec<_> =
                     waiting.chain(self.pending.iter().map(|it| it.name())).collect();
+                self.pending.iter().try_for_each(|it| self.create_stopped(ctx, it))?;
                 return Err(plain(format!("not ready after {seconds} s: {}", names.join(", "))));
             }
             if self.pending.iter().all(|it| matches!(self.readiness(it), Readiness::Waiting(..))) {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
+        self.undo_failed(ctx, [&before, &snapshot])?;
         self.report_node_warnings(ctx)?;
         self.excuse_optional(ctx)?;
-        self.result()
+        self.result(&snapshot)
     }
 
     fn run_hooks(&mut self, ctx: &mut Context, before: &Snapshot) -> Result<(), CliError> {
@@ -116,7 +116,25 @@ impl<'a> Rollout<'a> {
         due.try_for_each(|it| hooks::run(ctx, &it.desired.spec, POST_START, &before.tasks))
     }
 
-    fn report_node_warnings(&self, ctx: &mut Context) -> Result<(), CliError> {
+    fn undo_failed(&mut self, ctx: &Context, snapshots: [&Snapshot; 2]) -> Result<(), CliError> {
+        let applies = self.is_compose() && self.attached;
+        for service in self.plan.services.iter().filter(|_| applies) {
+            let failure = self.progress.get_mut(service.name()).and_then(|it| it.failure.as_mut());
+            if let Some(failure) = failure
+                && replacement::undo(ctx, service, snapshots)?
+            {
+                failure.push_str("\nIt keeps its previous definition.");
+            }
+        }
+        Ok(())
+    }
+
+    fn is_compose(&self) -> bool {
+        self.plan.defaults == Defaults::Compose
+    }
+
+    /// As in Compose, a port that is closed on the service's own node fails the service.
+    fn report_node_warnings(&mut self, ctx: &mut Context) -> Result<(), CliError> {
         // A repeated `up` starts nothing, so it checks the nodes only for published ports.
         let needs_check = |plan: &ServicePlan| {
             plan.needs_write()
@@ -128,7 +146,20 @@ impl<'a> Rollout<'a> {
         let stack = &self.plan.stack;
         let services = cluster::list(&ctx.client, "/services", stack).unwrap_or_default();
         let tasks = Filters::default().with("label", &cluster::label_filter(stack));
-        node_warnings::report(ctx, &services, &tasks, !self.attached)
+        let findings = node_warnings::collect(&ctx.client, &services, &tasks, !self.attached);
+        let fails = self.is_compose() && self.attached;
+        for finding in findings {
+            let is_affected = |name: &str| fails && finding.closed_for.iter().any(|it| it == name);
+            let mut affected = self.progress.iter_mut().filter(|it| is_affected(it.0)).peekable();
+            if affected.peek().is_none() {
+                ctx.print_error(&finding.as_warning())?;
+            }
+            for (name, progress) in affected {
+                progress.failure = Some(finding.as_failure());
+                self.display.failed(ctx, name, "Port in use");
+            }
+        }
+        Ok(())
     }
 
     fn step(&mut self, ctx: &Context, now: u64, snapshot: &Snapshot) {
@@ -150,7 +181,8 @@ impl<'a> Rollout<'a> {
     }
 
     fn readiness(&self, service: &ServicePlan) -> Readiness {
-        if !service.needs_write() {
+        // As in Compose, a running service also needs its dependencies to be healthy.
+        if !service.needs_write() && !self.is_compose() {
             return Readiness::Ready;
         }
         let ports = service.port_predecessors.iter().map(|name| (name, None, true));
@@ -171,7 +203,8 @@ impl<'a> Rollout<'a> {
                     Readiness::Waiting(name.clone(), condition.unwrap_or(Condition::Started));
             } else if required {
                 let state = problem.map(|it| format!(", which {it}")).unwrap_or_default();
-                return Readiness::Blocked(format!("not deployed, because it needs {name}{state}"));
+                let effect = if service.needs_write() { "not deployed, because " } else { "" };
+                return Readiness::Blocked(format!("{effect}it needs {name}{state}"));
             }
         }
         readiness
@@ -181,7 +214,7 @@ impl<'a> Rollout<'a> {
         for service in std::mem::take(&mut self.pending) {
             match self.readiness(service) {
                 Readiness::Ready => {
-                    self.write(ctx, service)?;
+                    self.write(ctx, service, before)?;
                     let spec = &service.desired.spec;
                     if service.needs_write()
                         && !spec.stopped
@@ -198,54 +231,69 @@ impl<'a> Rollout<'a> {
                     self.progress.insert(service.name(), progress);
                 }
                 Readiness::Waiting(dependency, condition) => {
-                    let goal = match condition {
-                        Condition::Started => "start",
-                        Condition::Healthy => "be healthy",
-                        Condition::Completed => "complete",
-                    };
-                    let message = format!("Waiting for service {dependency} to {goal}");
                     let is_underway = self
                         .progress
                         .get(dependency.as_str())
                         .is_some_and(|it| !it.summary.is_empty());
-                    if is_underway && !self.options.quiet && self.announced.insert(message.clone())
-                    {
-                        self.print_line(ctx, &message)?;
-                    }
+                    let names = (service.name(), dependency.as_str());
+                    self.display.waiting(ctx, names, condition, is_underway)?;
                     self.pending.push(service);
                 }
-                Readiness::Blocked(reason) => drop(self.skipped.insert(service.name(), reason)),
+                Readiness::Blocked(reason) => {
+                    self.create_stopped(ctx, service)?;
+                    self.display.failed(ctx, service.name(), "Blocked");
+                    self.skipped.insert(service.name(), reason);
+                }
             }
         }
         ctx.flush()
     }
 
+    /// Creates a new service that cannot start yet, so that a later `compose start` finds it.
+    fn create_stopped(&self, ctx: &Context, service: &ServicePlan) -> Result<(), CliError> {
+        let mut spec = service.desired.spec.clone();
+        // Another service may still have its ports.
+        let is_free = service.port_predecessors.is_empty();
+        if spec.kind() == ServiceKind::Compose && service.current.is_none() && is_free {
+            spec.stopped = true;
+            let client = ctx.client.with_registry_auth(service.registry_auth.as_deref());
+            client
+                .post("/services/create", &spec)
+                .map_err(failed_to("create", "service", &spec.name))?;
+        }
+        Ok(())
+    }
+
     /// The plan has printed the daemon's warnings about the spec, so they are not printed again.
-    fn write(&mut self, ctx: &mut Context, service: &ServicePlan) -> Result<(), CliError> {
+    fn write(
+        &mut self,
+        ctx: &mut Context,
+        service: &'a ServicePlan,
+        before: &Snapshot,
+    ) -> Result<(), CliError> {
         let (name, spec) = (service.name(), &service.desired.spec);
         let client = ctx.client.with_registry_auth(service.registry_auth.as_deref());
+        self.display.writing(ctx, service)?;
         match &service.current {
             None => {
-                self.print_line(ctx, &format!("Creating service {name}"))?;
                 client
                     .post("/services/create", spec)
                     .map_err(failed_to("create", "service", name))?;
             }
             Some(Service { id, spec: planned_against, .. }) if service.needs_write() => {
-                let line = match self.plan.defaults {
-                    Defaults::Swarm => format!("Updating service {name} (id: {id})"),
-                    _ if service.changes_definition() => format!("Updating service {name}"),
-                    _ if service.retry || planned_against.stopped => {
-                        format!("Starting service {name}")
-                    }
-                    _ => format!("Restarting service {name}"),
-                };
-                self.print_line(ctx, &line)?;
-                if spec.task_template != planned_against.task_template {
+                let is_replaced = spec.task_template != planned_against.task_template;
+                let stop_timeout = self.options.stop_timeout.filter(|_| is_replaced);
+                if is_replaced {
                     hooks::before_stop(ctx, planned_against)?;
+                }
+                if let Some(seconds) = stop_timeout {
+                    replacement::stop_old(ctx, &self.plan.stack, service, before, seconds)?;
                 }
                 // The version also changes with the service's status.
                 let written = services::edit(&client, id, &mut |newest| {
+                    if stop_timeout.is_some() {
+                        newest.spec.stopped = planned_against.stopped;
+                    }
                     if newest.spec != *planned_against && newest.spec != *spec {
                         return Err(plain("another client has changed it during this deploy"));
                     }
@@ -254,46 +302,13 @@ impl<'a> Rollout<'a> {
                 });
                 written.map_err(failed_to("update", "service", name))?;
             }
-            Some(_) => {
-                self.print_line(ctx, &format!("Service {name} is up to date"))?;
-                if service.registry_auth.is_some() {
-                    let path = format!("/skep/registry-auth?image={}", encode(image_of(spec)));
-                    client.post_empty(&path).map_err(failed_to("store", "the login of", name))?;
-                }
+            Some(_) if service.registry_auth.is_some() => {
+                let path = format!("/skep/registry-auth?image={}", encode(image_of(spec)));
+                client.post_empty(&path).map_err(failed_to("store", "the login of", name))?;
             }
+            Some(_) => {}
         }
         Ok(())
-    }
-
-    /// Prints a line above the progress lines.
-    fn print_line(&mut self, ctx: &mut Context, line: &str) -> Result<(), CliError> {
-        if ctx.is_terminal {
-            self.screen.draw(ctx, &[])?;
-        }
-        ctx.print_line(line)
-    }
-
-    fn draw(&mut self, ctx: &mut Context) -> Result<(), CliError> {
-        if self.options.quiet || !self.attached {
-            return Ok(());
-        }
-        let width = if ctx.is_terminal { columns().max(2) - 1 } else { usize::MAX };
-        let line = |(name, progress): (&&str, &Progress)| {
-            let outcome = match (&progress.failure, progress.converged) {
-                (Some(_), _) => "failed: ",
-                (None, true) if self.plan.defaults == Defaults::Swarm => "converged: ",
-                (None, _) => "",
-            };
-            let pull = progress.pull.as_ref().map(|pull| task_pull::format(pull, ctx.is_terminal));
-            let pull = pull.map(|text| format!(": {text}")).unwrap_or_default();
-            ellipsis(&format!("{name}: {outcome}{}{pull}", progress.summary), width)
-        };
-        // Without a terminal, each intermediate state would be a line of its own.
-        let shows_all = ctx.is_terminal || self.plan.defaults == Defaults::Swarm;
-        let shown =
-            self.progress.iter().filter(|(_, it)| shows_all || it.converged || it.pull.is_some());
-        let lines: Vec<String> = shown.map(line).collect();
-        self.screen.draw(ctx, &lines)
     }
 
     /// As in Compose, an awaited dependency that no service requires may fail, except with `--wait`.
@@ -314,7 +329,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// A detached deploy fails only if it could not write a service.
-    fn result(&self) -> Result<(), CliError> {
+    fn result(&self, snapshot: &Snapshot) -> Result<(), CliError> {
         let failed = self.progress.iter().filter(|_| self.attached || !self.skipped.is_empty());
         let failed = failed.filter_map(|(name, progress)| Some((name, progress.failure.as_ref()?)));
         let line = |(name, cause)| format!("service {name}: {cause}");
@@ -323,11 +338,24 @@ impl<'a> Rollout<'a> {
             return Ok(());
         }
         let stack = &self.plan.stack;
-        let logs = match self.plan.defaults {
-            Defaults::Swarm => format!("stack logs {stack}"),
-            Defaults::Compose => format!("compose -p {stack} logs"),
+        // Only a program that has run can have left a reason.
+        let has_log = |service: &&Service| {
+            let is_suspect = |it: &Progress| it.is_unhealthy || it.failure.is_some();
+            let has_failed =
+                |it: &ObservedTask| it.exit_code().is_some() || it.verdict == Verdict::Unhealthy;
+            self.progress.get(service.spec.name.as_str()).is_some_and(is_suspect)
+                && snapshot.tasks_of(&service.id).any(has_failed)
         };
-        lines.push(format!("See 'skep {logs}', fix the cause, and run the command again."));
+        let keys =
+            Vec::from_iter(snapshot.services.iter().filter(has_log).map(|it| key_of(&it.spec)));
+        if !self.is_compose() {
+            lines.push(format!(
+                "See 'skep stack logs {stack}', fix the cause, and run the command again."
+            ));
+        } else if !keys.is_empty() {
+            let command = command_line(&format!("skep compose -p {stack} logs {}", keys.join(" ")));
+            lines.push(format!("The log may say why:\n{command}"));
+        }
         Err(plain(lines.join("\n")))
     }
 }

@@ -1,11 +1,12 @@
 //! Stops or removes services, each after its dependents.
 
 use super::hooks;
+use crate::cli::board::Mark;
 use crate::cli::client::{Client, Payload, services};
 use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::removal::Removal;
-use crate::cli::deploy::spec::dependencies;
+use crate::cli::deploy::spec::{dependencies, row_name};
 use crate::cli::deploy::wait::wait_until_stopped;
 use crate::cli::error::CliError;
 use crate::model::engine::service::Service;
@@ -22,13 +23,20 @@ pub(crate) fn stop(
     services: Vec<&Service>,
     timeout: Option<u64>,
 ) -> Result<(), CliError> {
-    shut_down(ctx, project, services, timeout, |ctx, Service { id, spec, .. }| {
-        ctx.print(&format!("Stopping service {}\n", spec.name))?;
-        services::edit(&ctx.client, id, &mut |it| {
-            Ok(!std::mem::replace(&mut it.spec.stopped, true))
-        })
-        .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
-    })
+    shut_down(
+        ctx,
+        project,
+        services,
+        timeout,
+        ["Stopping", "Stopped"],
+        |ctx, Service { id, spec, .. }| {
+            ctx.print_step(&format!("Stopping service {}", spec.name))?;
+            services::edit(&ctx.client, id, &mut |it| {
+                Ok(!std::mem::replace(&mut it.spec.stopped, true))
+            })
+            .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+        },
+    )
 }
 
 /// Removes the services, each after its dependents, and waits for their tasks.
@@ -38,7 +46,7 @@ pub(crate) fn remove(
     removed: &[&Service],
     timeout: Option<u64>,
 ) -> Result<(), CliError> {
-    shut_down(ctx, project, removed.to_vec(), timeout, |ctx, service| {
+    shut_down(ctx, project, removed.to_vec(), timeout, ["Removing", "Removed"], |ctx, service| {
         Removal::of_service(service).apply(ctx)
     })?;
     removed.iter().try_for_each(|it| Removal::of_service(it).release_binds(&ctx.client))
@@ -50,6 +58,7 @@ fn shut_down(
     project: &str,
     mut services: Vec<&Service>,
     timeout: Option<u64>,
+    [working, done]: [&str; 2],
     write: Shutdown,
 ) -> Result<(), CliError> {
     if services.is_empty() {
@@ -64,16 +73,19 @@ fn shut_down(
             // Services from different versions of a file can form a cycle.
             batch.append(&mut services);
         }
+        let rows = || batch.iter().map(|it| row_name(&it.spec.name, project));
+        rows().for_each(|name| ctx.show(name, Mark::Working, working));
         batch.iter().try_for_each(|service| hooks::before_stop(ctx, &service.spec))?;
         match timeout {
             None => batch.iter().try_for_each(|service| write(ctx, service))?,
             // After the write, the node would kill a container at the end of its own grace period.
             Some(seconds) => concurrently(batch.len(), &|index| {
-                stop_containers(&ctx.client, project, batch[index], seconds)?;
+                stop_containers(&ctx.client, project, &batch[index].id, seconds)?;
                 write(&mut ctx.for_progress(), batch[index])
             })?,
         }
         wait_until_stopped(ctx, project, |id| batch.iter().any(|it| it.id == id))?;
+        rows().for_each(|name| ctx.show(name, Mark::Done, done));
     }
     Ok(())
 }
@@ -82,11 +94,11 @@ fn shut_down(
 pub(crate) fn stop_containers(
     client: &Client,
     project: &str,
-    service: &Service,
+    service_id: &str,
     seconds: u64,
 ) -> Result<(), CliError> {
     let mut tasks = cluster::tasks(client, project)?;
-    tasks.retain(|task| task.service_id == service.id && task.verdict.has_process());
+    tasks.retain(|task| task.service_id == service_id && task.verdict.has_process());
     concurrently(tasks.len(), &|index| {
         let path = format!("/containers/{}/stop?t={seconds}", tasks[index].id);
         match client.stream("POST", &path, Payload::None) {

@@ -3,16 +3,15 @@
 use serde_json::{Value, json};
 
 use crate::cli::attach::exec::terminal_size;
+use crate::cli::client::Client;
 use crate::cli::client::data::feature_level;
-use crate::cli::client::{Client, container_path};
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::select::load_stack;
 use crate::cli::deploy::spec::{SLOT, container, is_unnamed};
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::CliError;
 use crate::compose::load::STANDARD_INPUT;
 use crate::compose::stack::{LABEL_NAMESPACE, Service, Stack};
 use crate::model::compose_labels::{DEPENDS_ON, POST_START, PRE_STOP};
-use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
 use crate::model::engine::task::Task;
 use crate::model::host_path::may_hold_data;
@@ -94,21 +93,6 @@ pub(crate) fn share_volumes(job: &mut Service, replica: Option<&Task>) {
     }
     let placement = job.spec.task_template.placement.get_or_insert_default();
     placement.constraints.extend(node.map(|id| format!("node.id=={id}")));
-}
-
-/// Checks that a new container can have this name.
-pub(crate) fn check_name(client: &Client, name: &str) -> Result<(), CliError> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-    if !name.starts_with(|c: char| c.is_ascii_alphanumeric()) || !name.chars().all(is_allowed) {
-        return Err(plain(format!("invalid container name {name:?}: use letters, digits and _.-")));
-    }
-    match client.get::<ContainerInspect>(&container_path(name, "json")) {
-        Ok(found) if found.name.trim_start_matches('/') == name => Err(plain(format!(
-            "the container name {name:?} is already in use: choose another, or run 'skep rm -f {name}'"
-        ))),
-        Ok(_) | Err(CliError::Daemon { status: 400 | 404, .. }) => Ok(()),
-        Err(error) => Err(error),
-    }
 }
 
 /// Makes the first start keep its output for this command, and gives it this terminal's size.

@@ -2,6 +2,7 @@
 
 pub(crate) mod definition;
 
+use super::plan::names;
 use std::time::{Duration, Instant};
 
 use nix::libc::EIO;
@@ -13,10 +14,13 @@ use super::spec::{image_of, stack_of};
 use super::wait::wait_until_stopped;
 use crate::cli::args::container::Attach;
 use crate::cli::attach::{self, Hangup, signals};
+use crate::cli::client::container_path;
 use crate::cli::context::{Context, Destination};
 use crate::cli::error::{CliError, ignore_not_found, plain, report};
 use crate::cli::tasks::{LOCAL_PATH, describe};
+use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::service::Service;
+use crate::model::engine::state::RunState;
 use crate::model::engine::task::{LocalTasks, Task};
 use crate::model::error_code::ErrorCode;
 use crate::model::image::reference::strip_digest;
@@ -48,6 +52,25 @@ pub(crate) struct Session {
     pub sig_proxy: Option<bool>,
     /// The command's exit status if the container does not start, or if the connection breaks.
     pub failure_status: u8,
+}
+
+/// Checks that a new container can have this name. Removes an exited container with `--rm` that has it.
+pub(crate) fn take_name(ctx: &Context, name: &str) -> Result<(), CliError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    if !name.starts_with(|c: char| c.is_ascii_alphanumeric()) || !name.chars().all(is_allowed) {
+        return Err(plain(format!("invalid container name {name:?}: use letters, digits and _.-")));
+    }
+    let services: Vec<Service> = ctx.client.get("/services")?;
+    let Some(holder) = services.iter().find(|it| names::of(&it.spec).as_deref() == Some(name))
+    else {
+        return Ok(());
+    };
+    let has_exited = |it: ContainerInspect| it.state.status == RunState::Exited;
+    let container = || ctx.client.get(&container_path(&holder.spec.name, "json"));
+    if holder.spec.removes_itself() && container().map_or_else(|it| it.is_not_found(), has_exited) {
+        return remove(ctx, holder);
+    }
+    Err(plain(names::conflict(name, &holder.spec)))
 }
 
 /// Repeats `write` while a concurrent command takes the name that it has chosen.
@@ -84,7 +107,7 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
         }
         // A program whose terminal has closed runs on, and the leader removes it after its exit.
         Err(CliError::Output(error)) if session.remove && error.raw_os_error() != Some(EIO) => {
-            report(stop_containers(&ctx.client, project_of(service), service, 1));
+            report(stop_containers(&ctx.client, project_of(service), &service.id, 1));
             report(remove(ctx, service));
             Err(CliError::Output(error))
         }

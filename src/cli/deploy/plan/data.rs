@@ -4,6 +4,7 @@ use super::services::ServicePlan;
 use crate::cli::client::Client;
 use crate::cli::deploy::spec::mounts;
 use crate::cli::error::CliError;
+use crate::cli::message::with_own_names;
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::Labels;
 use crate::model::engine::deploy::{
@@ -85,7 +86,7 @@ pub(crate) fn apply(
         });
         spec.labels.extend(kept.unwrap_or_else(|| data.labels.clone()));
     }
-    plan.services.iter().map(|it| it.note.clone()).filter(|it| !it.is_empty()).collect()
+    plan.services.iter().map(|it| with_own_names(&it.note)).filter(|it| !it.is_empty()).collect()
 }
 
 fn data_labels(spec: &ServiceSpec) -> Labels {

@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 pub(crate) mod data;
 pub(crate) mod images;
+pub(crate) mod names;
 mod networks;
 pub(crate) mod order;
 mod owners;
@@ -93,6 +94,8 @@ impl Plan {
         };
         let mut services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
         services.iter_mut().for_each(keep_job_unnamed);
+        check_names(&services, &cluster, &prune)?;
+        resources::check_volume_options(&ctx.client, &services, &cluster, &mut diagnostics);
         let fetch = if is_compose { Snapshot::fetch_confirmed } else { Snapshot::fetch };
         let snapshot = fetch(&ctx.client, &stack.name)?;
         let (data, mut notes) = place(
@@ -251,6 +254,17 @@ fn warn(
     Ok(())
 }
 
+/// Fails before the other checks, whose findings would follow from the conflict.
+fn check_names(
+    services: &[ServicePlan],
+    cluster: &Cluster,
+    prune: &[Removal],
+) -> Result<(), CliError> {
+    let mut diagnostics = Diagnostics::default();
+    names::check(services, &cluster.services, prune, &mut diagnostics);
+    load::report(diagnostics)
+}
+
 fn check_resources(
     ctx: &Context,
     stack: &Stack,
@@ -261,8 +275,6 @@ fn check_resources(
     resources::check_external_volumes(&ctx.client, stack, cluster, diagnostics)?;
     if ctx.client.is_remote() {
         resources::reject_relative_binds(stack, diagnostics);
-    } else {
-        resources::check_bind_sources(stack, diagnostics);
     }
     Ok(())
 }

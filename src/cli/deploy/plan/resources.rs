@@ -1,18 +1,18 @@
-//! Checks a stack's port addresses, external volumes, bind sources and standbys against the cluster.
+//! Checks a stack's port addresses, volumes and standbys against the cluster.
 
 use std::net::{IpAddr, UdpSocket};
-use std::path::Path;
 
 use super::services::ServicePlan;
-use crate::base::api_access::ApiAccess;
 use crate::cli::client::{Client, encode};
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::spec::mounts;
 use crate::cli::error::CliError;
+use crate::cli::images::NODE_TIMEOUT_SECS;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Stack, Standby};
-use crate::model::engine::container_spec::Mount;
 use crate::model::engine::swarm::Swarm;
+use crate::model::engine::volume::{Volume, VolumeCreate};
+use crate::model::kind::ServiceKind;
 use crate::model::standby::LEVEL;
 
 /// Over ssh, a relative bind names a file of the client. The node would mount an empty directory.
@@ -29,21 +29,55 @@ pub(crate) fn reject_relative_binds(stack: &Stack, diagnostics: &mut Diagnostics
     }
 }
 
-/// Warns of bind sources that this node lacks, if no node will create them.
-pub(crate) fn check_bind_sources(stack: &Stack, diagnostics: &mut Diagnostics) {
-    let exists = |mount: &Mount| Path::new(&mount.source).try_exists().ok();
-    for service in stack.services.iter().filter(|it| !it.is_skipped) {
-        let binds = mounts(&service.spec).iter().filter(|it| it.r#type == "bind");
-        let binds = binds.filter(|it| ApiAccess::from_source(&it.source).is_none());
-        for mount in binds.filter(|it| !it.source.contains("{{") && exists(it) == Some(false)) {
-            let source = &mount.source;
-            if !mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint) {
-                let remedy = "create it on the nodes that run the service";
-                let message = format!("{source} does not exist on this node: {remedy}");
-                service.origin.warning(diagnostics, message);
+/// Refuses driver options that differ from those of an existing volume. Its node decides, because the
+/// API hides passwords: a request to create the volume changes nothing, and fails if they differ.
+pub(crate) fn check_volume_options(
+    client: &Client,
+    services: &[ServicePlan],
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) {
+    for service in services.iter().filter(|it| !it.desired.is_skipped) {
+        let old = service.current.as_ref().map_or(&[][..], |it| mounts(&it.spec));
+        for mount in mounts(&service.desired.spec).iter().filter(|it| !old.contains(it)) {
+            let driver = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
+            let Some(driver) = driver.filter(|it| !it.options.is_empty()) else { continue };
+            let (name, driver_opts) = (&mount.source, driver.options.clone());
+            let request = VolumeCreate { name: name.clone(), driver_opts, ..<_>::default() };
+            for copy in
+                cluster.copies(name).filter(|it| service.eligible_nodes.contains(&it.node_id))
+            {
+                let node = client.on_node(&copy.node_id);
+                let path = format!("/volumes/{}", encode(name));
+                let Ok(found) = node.get_within::<Volume>(&path, NODE_TIMEOUT_SECS) else {
+                    continue;
+                };
+                if let Err(CliError::Daemon { status: 400, .. }) =
+                    node.post("/volumes/create", &request)
+                {
+                    let message = explain_options(name, &copy.node_name, &found, service);
+                    service.desired.origin.error(diagnostics, message);
+                }
             }
         }
     }
+}
+
+fn explain_options(name: &str, node: &str, found: &Volume, service: &ServicePlan) -> String {
+    if found.options.is_empty() {
+        return format!(
+            "volume {name} exists on {node} without driver options, and may have data: give the \
+             new volume another name"
+        );
+    }
+    let removal = match service.desired.spec.kind() {
+        ServiceKind::Compose => "run 'skep compose down' and",
+        _ => "remove its services, and run",
+    };
+    format!(
+        "volume {name} exists on {node} with other driver options: {removal} 'skep volume rm --node \
+         {node} {name}', which keeps the files on its device"
+    )
 }
 
 /// Warns of a port on an address that no node is known to have, such as that of a former host. Only

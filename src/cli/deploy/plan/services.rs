@@ -16,7 +16,7 @@ use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::spec::{container, image_of, mounts, stack_of};
-use crate::cli::error::{CliError, report};
+use crate::cli::error::{CliError, report, without_wrapping};
 use crate::cli::images::move_own_tag;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Dependency, Service as Wanted};
@@ -193,8 +193,7 @@ impl Planner<'_> {
         let check = match pinned.and_then(keep) {
             Ok(check) => check,
             Err(CliError::Daemon { message, .. }) => {
-                let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
-                desired.origin.error(diagnostics, cause);
+                desired.origin.error(diagnostics, without_wrapping(&message));
                 return Ok(None);
             }
             Err(error) => return Err(error),

@@ -22,6 +22,7 @@ use crate::model::cluster::{Cluster, ClusterSpec};
 use crate::model::container::ReplicaCommand;
 use crate::model::dispatcher::Dispatcher;
 use crate::model::encoding::schema::{Advisory, Since};
+use crate::model::error_code::NO_LEADER_ADVICE;
 use crate::model::load::NodeLoad;
 use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
@@ -384,9 +385,8 @@ impl View {
     }
 }
 
-/// Swarm's error text for a cluster without a leader.
-const NOT_LEADER: &str = "rpc error: code = Unknown desc = The swarm does not have a leader. It's \
-    possible that too few managers are online. Make sure more than half of the managers are online.";
+/// The start of Swarm's error text for a cluster without a leader.
+const NOT_LEADER: &str = "rpc error: code = Unknown desc = The swarm does not have a leader.";
 
 /// Why a command is refused. `Display` is swarm's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -413,7 +413,7 @@ pub enum CommandError {
     #[error("{0}")]
     Busy(String),
     /// This manager does not lead; nothing was changed; ask the leader, if one is known; 503.
-    #[error("{NOT_LEADER}")]
+    #[error("{NOT_LEADER}{NO_LEADER_ADVICE}")]
     NotLeader {
         /// The leader, if known.
         leader: Option<NodeId>,

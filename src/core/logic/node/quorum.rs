@@ -58,10 +58,7 @@ fn format_advice(missing: &[String], is_electing: bool) -> String {
             names.join(", ")
         ),
     };
-    format!(
-        "{remedy} Tasks keep running; 'skep node ps --local' lists those on this node, and 'skep \
-         ps', 'skep logs' and 'skep exec' reach them."
-    )
+    format!("{remedy} Tasks keep running, and 'skep ps' lists this node's.")
 }
 
 /// Returns the reason why this manager may not leave without `--force`. As in Docker, a manager

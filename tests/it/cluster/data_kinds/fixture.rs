@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::busybox::{archive, busybox_archive};
 use crate::cluster::{Cluster, task_nodes};
 use crate::crash_recovery::power_cut;
+use crate::node::remedies;
 use crate::node::{CommandOutput, Node, quoted_skep, run_checked};
 
 pub(super) const PI1: usize = 0;
@@ -123,7 +124,7 @@ impl Site {
     /// Runs each command of a message that starts with `verb`, and those after it.
     #[track_caller]
     pub(super) fn follow(&self, message: &str, verb: &str) {
-        let commands = message.split("'skep ").skip(1).filter_map(|it| it.split('\'').next());
+        let commands = remedies(message);
         let commands = Vec::from_iter(commands.skip_while(|it| !it.starts_with(verb)));
         assert!(!commands.is_empty(), "no 'skep {verb}' in: {message}");
         commands.into_iter().for_each(|it| _ = self.run(it));
@@ -160,7 +161,7 @@ impl Site {
     #[track_caller]
     pub(super) fn remedy(&self, message: &str, verb: &str, name: &str) -> String {
         let name = self.expand(name);
-        let mut commands = message.split("'skep ").skip(1).filter_map(|it| it.split('\'').next());
+        let mut commands = remedies(message);
         let found = commands.find(|command| {
             command.starts_with(verb) && command.split(' ').any(|word| word == name)
         });

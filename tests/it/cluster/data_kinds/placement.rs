@@ -86,7 +86,7 @@ fn the_new_volumes_of_a_project_share_a_node() {
 fn assert_placed(site: &Site, up: &CommandOutput, service: &str, n: usize) {
     let name = format!("app_{service}");
     assert_eq!(task_nodes(site.node(), &name), [site.cluster.id(n)], "{name}: {up:?}");
-    let (start, end) = (format!("Service {name} "), format!(" on pi{}", n + 1));
+    let (start, end) = (format!("Service {service} "), format!(" on pi{}", n + 1));
     let mut lines = up.out.lines().chain(up.err.lines());
     assert!(lines.any(|it| it.starts_with(&start) && it.ends_with(&end)), "{name}: {up:?}");
 }

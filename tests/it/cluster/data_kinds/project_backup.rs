@@ -242,7 +242,10 @@ fn a_backup_has_the_folders_configuration_wherever_its_service_runs() {
     assert_has(&site.run("compose backup ../backup").err, &["uses a newer version on pi2"]);
     site.run("compose down -t 0 --volumes");
     let before = listing(&site.path(PI1, "~/backup"));
-    assert_has(&site.fails("compose backup ../backup"), &["app_data, which the project has lost"]);
+    assert_has(
+        &site.fails("compose backup ../backup"),
+        &["volume data, which the project has lost"],
+    );
     assert_eq!(listing(&site.path(PI1, "~/backup")), before);
 }
 

@@ -33,7 +33,7 @@ fn one_standby_protects_every_kind_of_data_also_after_later_deploys() {
     assert_has(&site.fails("compose standby add --exclude dta"), &["is not a separate mount"]);
     assert_has(
         &site.run("compose standby add").err,
-        &["leaves out app_logs: the constraints of service app_tied"],
+        &["leaves out logs: the constraints of service tied"],
     );
     assert_eq!(
         (site.copied().as_str(), site.problems().as_str()),
@@ -67,7 +67,7 @@ fn each_alarm_about_a_projects_standby_names_the_command_that_ends_it() {
     site.compose_file(&[DB, "cache: image: plain, volumes: ['cache:/data']"]);
     assert_has(&site.fails("compose standby add"), &["not deployed"]);
     site.run("compose up -d");
-    assert_has(&site.run("compose standby add --exclude cache").err, &["leaves out app_cache"]);
+    assert_has(&site.run("compose standby add --exclude cache").err, &["leaves out cache"]);
     site.run("volume standby rm ./data");
     let problem = site.problems();
     assert_has(&problem, &["no standby copies", "compose -p app standby rm"]);

@@ -97,7 +97,7 @@ fn a_renamed_folder_does_not_start_empty_silently() {
     site.folder = "store";
     let warnings = site.run("compose up -d").err;
     assert_eq!(site.read("db", "/data/rows"), "live");
-    assert_has(&warnings, &["volume store_cache starts empty", "add 'name: app'"]);
+    assert_has(&warnings, &["volume cache starts empty", "add 'name: app'"]);
     site.follow(
         warnings.lines().find(|it| it.contains("does not follow")).expect(&warnings),
         "compose standby add",
@@ -173,7 +173,7 @@ fn newer_configuration_outlasts_a_move_after_down_and_an_edit_of_another_file() 
     site.put(PI2, "~/app/conf/a", "there");
     site.run("compose down -t 0");
     site.put(PI1, "~/app/conf/b", "new");
-    assert_has(&site.run("compose up -d").err, &["was changed later", "app/conf/a from there"]);
+    assert_has(&site.run("compose up -d").err, &["was changed later", "./conf/a from there"]);
     assert_eq!(site.read("db", "/conf/a"), "there");
 
     site.put(PI1, "~/app/conf/a", "here");

@@ -69,6 +69,8 @@ pub(super) fn down_and_up(site: &mut Site) {
     move_to_worker(site);
     refill_old_paths(site);
     site.run("compose down");
+    assert!(site.fails("compose up -d").contains("the files on this node have no effect"));
+    fs::remove_dir_all(site.path(PI1, "~/app/data")).unwrap();
     site.run("compose up -d");
     site.assert_all_serve(PI2, "second");
 }
@@ -210,9 +212,7 @@ pub(super) fn mistyped_source(site: &mut Site) {
     let refusal = site.fails("compose up -d");
     site.assert_all_serve(PI1, "first");
     // The user insists on empty data, and later corrects the file.
-    assert!(refusal.contains("create the new directory to start empty"), "{refusal}");
-    fs::create_dir(site.path(PI1, "~/app/dta")).unwrap();
-    for kind in KINDS.iter().filter(|kind| kind.service != "relative") {
+    for kind in &KINDS {
         site.run(&site.remedy(&refusal, "service rm", &format!("app_{}", kind.service)));
     }
     site.run("compose up -d");

@@ -2,9 +2,11 @@
 
 use super::change::Change;
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::cli::board::{self, Mark};
 use crate::cli::client::{Client, nodes};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
+use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::spec::{container, image_of};
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
@@ -98,7 +100,9 @@ pub(super) fn pull(
 ) -> Result<(), CliError> {
     for change in changes.iter().filter(|change| change.has_new_image()) {
         let (image, manager) = (image_of(&change.new), ctx.client.clone());
-        ctx.print_line(&format!("Pulling {} for service {}", strip_digest(image), change.name()))?;
+        ctx.print_step(&format!("Pulling {} for service {}", strip_digest(image), change.name()))?;
+        let key = key_of(&change.new);
+        let ctx = &mut ctx.for_pull(vec![key.to_owned()]);
         let nodes = nodes_of(&change.id, before);
         if nodes.is_empty()
             || nodes.iter().any(|node| pull_pinned(&manager.on_node(node), image, ctx).is_err())
@@ -107,6 +111,7 @@ pub(super) fn pull(
                 plain(format!("cannot pull {image}, so nothing was updated: {error}"))
             })?;
         }
+        board::set(key, Mark::Working, "Pulled");
     }
     Ok(())
 }

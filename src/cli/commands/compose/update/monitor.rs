@@ -9,6 +9,7 @@ use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::{INTERRUPTED, ignore_hangup, on_interrupt};
+use crate::cli::board::{self, Mark};
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, Destination};
@@ -16,6 +17,7 @@ use crate::cli::deploy::apply::hooks;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::options::Goal;
 use crate::cli::deploy::spec::image_of;
+use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::wait::progress::Progress;
 use crate::cli::deploy::wait::snapshot::{Snapshot, is_periodic};
 use crate::cli::error::{CliError, error_line, plain, report};
@@ -189,6 +191,7 @@ impl<'a> Monitor<'a> {
                 failure
                     .get_or_insert(format!("not ready after {limit} s (--wait-timeout): {state}"));
             }
+            watched.show(ready_secs, failure.is_some(), self.period_secs, self.is_rollback);
             if let Some(cause) = failure {
                 return Err(plain(format!("service {}: {cause}", self.failed.insert(name))));
             }
@@ -199,6 +202,33 @@ impl<'a> Monitor<'a> {
 }
 
 impl Watched {
+    fn show(&self, ready_secs: Option<u64>, has_failed: bool, period_secs: u64, is_rollback: bool) {
+        let name = key_of(&self.spec);
+        let is_new = self.earlier.last().is_none_or(|task| {
+            task.spec.container_spec.iter().all(|it| it.image != image_of(&self.spec))
+        });
+        let done = match (is_rollback, is_new) {
+            (true, _) => "Rolled back",
+            (false, true) => "Updated",
+            (false, false) => "Restarted",
+        };
+        match ready_secs {
+            _ if has_failed => board::set(name, Mark::Failed, "Failed"),
+            Some(secs) if secs >= period_secs => board::advance(name, Mark::Done, done),
+            Some(secs) => {
+                board::advance(
+                    name,
+                    Mark::Working,
+                    &format!("Watching, {} s left", period_secs - secs),
+                );
+            }
+            None if self.progress.satisfies(Condition::Started) => {
+                board::advance(name, Mark::Working, self.progress.awaited());
+            }
+            None => {}
+        }
+    }
+
     /// How long the service has been ready with the same tasks.
     fn ready_secs(&mut self, service: &Service, snapshot: &Snapshot) -> Option<u64> {
         // The monitor has its own time limits, so it does not advance the progress's clock.

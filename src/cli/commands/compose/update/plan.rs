@@ -5,6 +5,7 @@ use super::images::{self, Lookups};
 use super::{data, is_unfinished};
 use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Update;
+use crate::cli::board::{self, Mark};
 use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
@@ -99,9 +100,11 @@ impl Planner<'_> {
         let inactivity = self.inactivity(service).filter(|_| !is_unfinished);
         if !self.args.rollback && self.is_selected(service) {
             match self.skip_reason(service, ctx) {
-                Some(reason) => ctx
-                    .for_progress()
-                    .print_line(&format!("Skipping service {}: {reason}", change.name()))?,
+                Some(reason) => {
+                    let ctx = &mut ctx.for_progress();
+                    ctx.show(key_of(&service.spec), Mark::Done, &format!("Skipped: {reason}"));
+                    ctx.print_step(&format!("Skipping service {}: {reason}", change.name()))?;
+                }
                 None => self.choose_image(service, &mut change, ctx)?,
             }
         }
@@ -158,19 +161,26 @@ impl Planner<'_> {
     ) -> Result<(), CliError> {
         self.data.extend(change.data.iter().cloned());
         let name = &service.spec.name;
+        let key = key_of(&service.spec);
+        board::set(key, Mark::Working, "Looking up");
         let obstacle = match self.candidate(service, ctx)? {
-            Candidate::Unchanged => return Ok(()),
+            Candidate::Unchanged => {
+                board::set(key, Mark::Done, "Up to date");
+                return Ok(());
+            }
             Candidate::Held(reason) => reason,
             Candidate::New(new, manifests) => match self.blocking_relative(service, change, ctx)? {
                 Some(obstacle) => obstacle,
                 None => {
                     check_volumes(&ctx.client, &service.spec, &new)?;
                     (change.new, change.manifests) = (*new, manifests);
+                    board::set(key, Mark::Working, "Outdated");
                     return Ok(());
                 }
             },
         };
         ctx.print_error(&format!("Skipping service {name}: {obstacle}"))?;
+        board::set(key, Mark::Failed, "Skipped");
         self.blocking_jobs.extend(self.has_exited(service).then(|| (name.clone(), obstacle)));
         Ok(())
     }

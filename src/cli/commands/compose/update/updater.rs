@@ -9,11 +9,13 @@ use super::{choices, data, images, is_unfinished};
 use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::INTERRUPTED;
+use crate::cli::board::Mark;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::apply::hooks;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::spec::image_of;
+use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::deploy::wait::{is_idle, wait_until_stopped};
 use crate::cli::error::{CliError, plain, report};
@@ -151,7 +153,7 @@ impl<'a> Updater<'a> {
                 self.changes[index].stage = Stage::Started;
                 let change = &self.changes[index];
                 let verb = if change.has_new_image() { "Updating" } else { "Restarting" };
-                self.ctx.print_line(&format!("{verb} service {}", change.name()))?;
+                announce(&mut self.ctx, verb, change)?;
                 self.start(change, &change.new, monitor)?;
             }
             monitor.wait(&mut self.ctx)?;
@@ -191,7 +193,7 @@ impl<'a> Updater<'a> {
     /// change would add a restore point, and only the last two outlast the history's size limit.
     fn stop(&mut self, matches: fn(&Change) -> bool) -> Result<(), CliError> {
         for change in self.changes.iter_mut().rev().filter(|change| matches(change)) {
-            self.ctx.print_line(&format!("Stopping service {}", change.name()))?;
+            announce(&mut self.ctx, "Stopping", change)?;
             hooks::before_stop(&mut self.ctx, &change.new)?;
             if change.stage == Stage::Planned {
                 change.stage = Stage::Stopped;
@@ -291,7 +293,7 @@ impl<'a> Updater<'a> {
         for batch in self.batches(matches) {
             let mut monitor = Monitor::for_rollback(self.project, self.args);
             for change in batch.into_iter().map(|index| &self.changes[index]) {
-                report(self.ctx.print_line(&format!("Rolling back service {}", change.name())));
+                report(announce(&mut self.ctx, "Rolling back", change));
                 result = result.and(self.start(change, &change.old, &mut monitor));
             }
             result = result.and(monitor.wait(&mut self.ctx));
@@ -304,4 +306,9 @@ impl<'a> Updater<'a> {
             edit_labels(&self.ctx.client, change.name(), &UpdateLabels::finish)
         })
     }
+}
+
+fn announce(ctx: &mut Context, verb: &str, change: &Change) -> Result<(), CliError> {
+    ctx.show(key_of(&change.new), Mark::Working, verb);
+    ctx.print_step(&format!("{verb} service {}", change.name()))
 }

@@ -5,10 +5,10 @@ use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::deploy::options::Goal;
 use crate::cli::output::age::{now_micros, parse_micros};
 use crate::cli::output::{schedule, task_pull};
-use crate::cli::tasks::{ObservedTask, describe};
+use crate::cli::tasks::{ObservedTask, describe, explain};
 use crate::compose::stack::Condition;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::PullStatus;
+use crate::model::engine::task::{PullStatus, Task};
 use crate::model::service::UpdateState;
 use crate::model::task::TaskState;
 use crate::model::verdict::Verdict;
@@ -38,7 +38,7 @@ pub(crate) struct Progress {
     /// A task has failed during the deploy or just before it.
     has_crashed: bool,
     /// A task runs although its health check fails.
-    is_unhealthy: bool,
+    pub is_unhealthy: bool,
     /// A task that should become healthy has exited for good.
     has_exited: bool,
     /// This deploy has created or updated the service.
@@ -58,6 +58,10 @@ pub(crate) struct Progress {
     pub failure: Option<String>,
     /// The text of the service's progress line.
     pub summary: String,
+    /// The error of its last task that has failed or cannot start.
+    pub obstacle: Option<String>,
+    is_job: bool,
+    is_scheduled: bool,
     /// The sum of the image pulls that its tasks wait for.
     pub pull: Option<PullStatus>,
 }
@@ -108,6 +112,25 @@ impl Progress {
         }
     }
 
+    /// The state of a converged service, unless it simply runs.
+    pub(crate) const fn outcome(&self) -> Option<&'static str> {
+        match (self.is_scheduled, self.completed, self.is_job) {
+            (true, ..) => Some("Scheduled"),
+            (_, true, true) => Some("Completed"),
+            (_, true, false) => Some("Exited"),
+            _ => None,
+        }
+    }
+
+    /// The state of a service that has started, but has not converged.
+    pub(crate) const fn awaited(&self) -> &'static str {
+        match (self.is_job, self.goal, self.ready) {
+            (true, ..) => "Running",
+            (_, Goal::Healthy, false) => "Waiting for its health check",
+            _ => "Starting",
+        }
+    }
+
     fn check_health(&mut self, service: &Service, latest: &[&ObservedTask], has_exited: bool) {
         let container = service.spec.task_template.container_spec.iter();
         let mut tests = container.flat_map(|it| &it.healthcheck).filter_map(|it| it.test.first());
@@ -129,6 +152,7 @@ impl Progress {
     /// Evaluates a snapshot taken at `now`, in milliseconds.
     pub(crate) fn step(&mut self, now: u64, service: &Service, snapshot: &Snapshot) {
         if let Some(text) = schedule::describe(service) {
+            self.is_scheduled = true;
             // The text counts down, and each change would be printed.
             if !self.converged {
                 (self.started, self.ready, self.converged, self.summary) = (true, true, true, text);
@@ -162,6 +186,10 @@ impl Progress {
                 && slots.values().flatten().any(|it| {
                     it.status.state == TaskState::Failed && !self.preexisting.contains(&it.id)
                 }));
+        // `up -d` does not wait for health checks.
+        let is_started = self.goal == Goal::Started && has_started;
+        let running = if is_started { count(Verdict::has_process) } else { running };
+        (self.is_job, self.obstacle) = (is_job, None);
         self.summary = match (is_job, done) {
             (true, _) => format!("{done}/{desired} complete"),
             (false, 0) => format!("{running}/{desired} running"),
@@ -173,7 +201,7 @@ impl Progress {
             slot.last()
                 .is_some_and(|task| !task.verdict.is_up() && task.verdict != Verdict::Completed)
         });
-        if let Some(tasks) = waiting.filter(|_| !self.ready) {
+        if let Some(tasks) = waiting.filter(|_| !self.ready && !is_started) {
             self.describe_waiting_slot(tasks, service);
         }
         if self.failure.is_none() {
@@ -198,6 +226,7 @@ impl Progress {
     fn describe_waiting_slot(&mut self, tasks: &[&ObservedTask], service: &Service) {
         let failed = tasks.iter().rfind(|task| !task.status.err.is_empty());
         let failed = failed.filter(|task| !self.preexisting.contains(&task.id));
+        self.obstacle = failed.map(|task| explain(task));
         self.summary.push_str(&match (failed, tasks.last()) {
             (Some(task), _) => format!(", {}", describe(task, service)),
             (None, task) => format!(", {}", task.map_or("", |task| task.status.state.as_str())),
@@ -263,11 +292,12 @@ impl Progress {
             false => (attempts.len() > ATTEMPTS_MAX, ATTEMPTS_MAX),
         };
         if is_looping && !latest.has_ended() && !latest.status.err.is_empty() {
-            return Some(describe(latest, service));
+            return Some(describe_failure(latest, service));
         }
         if is_looping {
             let failed = tasks.iter().rfind(|task| task.verdict == Verdict::Failed);
-            let cause = failed.map_or("a task exited".to_owned(), |task| describe(task, service));
+            let cause =
+                failed.map_or("a task exited".to_owned(), |task| describe_failure(task, service));
             return Some(format!("{cause} ({count} attempts)"));
         }
         let limit = match (latest.verdict == Verdict::Failed, latest.status.err.is_empty()) {
@@ -277,8 +307,14 @@ impl Progress {
             (false, _) => return None,
         };
         let since = *self.stuck_since.entry(latest.id.clone()).or_insert(now);
-        (now - since >= limit).then(|| describe(latest, service))
+        (now - since >= limit).then(|| describe_failure(latest, service))
     }
+}
+
+/// The only container of a Compose service needs no name.
+fn describe_failure(task: &Task, service: &Service) -> String {
+    let is_single = service.spec.kind().is_compose() && service.spec.mode.count() == Some(1);
+    if is_single && !task.status.err.is_empty() { explain(task) } else { describe(task, service) }
 }
 
 /// Why a service has no task of its current spec. `None` if its update may only be slow.
@@ -287,7 +323,7 @@ fn explain_missing_tasks(service: &Service, snapshot: &Snapshot) -> Option<Strin
         return Some("no node can run the service".to_owned());
     }
     let mut outdated = snapshot.outdated.iter().filter(|task| task.service_id == service.id);
-    outdated.find(|task| !task.status.err.is_empty()).map(|task| describe(task, service))
+    outdated.find(|task| !task.status.err.is_empty()).map(|task| describe_failure(task, service))
 }
 
 /// Whether a stop, a drain or the removal of its node has ended a job that is not rescheduled.

@@ -108,9 +108,48 @@ impl Planner<'_> {
             // The claims of a held service may be older than its data.
             let old = service.old.as_ref().filter(|old| hold_reason(&old.service).is_none());
             if !found.is_in_use || old.is_none_or(|old| !old.lists(path)) {
-                self.check_new_bind(found, node, away.is_some());
+                match node.filter(|node| is_written && self.starts_afresh(found, *node)) {
+                    Some(node) => plan.claims.push(self.renew_claim(found, node)),
+                    None => self.check_new_bind(found, node, away.is_some()),
+                }
             }
         }
+    }
+
+    /// Whether a task has used the path on this node, and it no longer exists there.
+    fn has_vanished(&self, path: &str, node: NodeId) -> bool {
+        let record = self.catalog.record(path);
+        record.copies.contains_key(&node)
+            && !record.claims.iter().all(|claim| self.is_void(path, claim))
+            && self.status(path, node).is_some_and(|it| !it.exists)
+    }
+
+    /// Whether the user has removed the services of a path, and then its only copy. The empty parent
+    /// of an absolute path may be the mount point of a disk that fstab does not list.
+    fn starts_afresh(&self, Found { service, name: path, .. }: &Found<'_>, node: NodeId) -> bool {
+        let (catalog, parent) = (self.catalog, path.rsplit_once('/').map_or("", |it| it.0));
+        let is_copy = |other: &NodeId| !catalog.record(path).is_released(*other);
+        service.old.is_none()
+            && self.has_vanished(path, node)
+            && catalog.record(path).claims.iter().all(|it| catalog.service(&it.service).is_none())
+            && !catalog.standbys().iter().any(|it| it.can_replace(path))
+            && !self.nodes_with_content(path).iter().any(is_copy)
+            && (service.is_relative(path) || parent.is_empty() || self.has_content(parent, node))
+    }
+
+    /// A new claim lets the node create the path. The first service that mounts it gets the warning.
+    fn renew_claim(
+        &self,
+        Found { service, name: path, .. }: &Found<'_>,
+        node: NodeId,
+    ) -> BindClaim {
+        let first = self.services.iter().find(|it| !it.context.is_skipped && it.new.mounts(path));
+        let place = (node != self.local).then(|| format!(" on {}", self.catalog.node_name(node)));
+        first.unwrap_or(service).warn(&format!(
+            "{path} no longer exists{}, so it starts empty",
+            place.unwrap_or_default()
+        ));
+        request(path, service.new.name(), Some(node))
     }
 
     fn check_new_bind(&self, found: &Found<'_>, node: Option<NodeId>, is_compared: bool) {
@@ -119,12 +158,7 @@ impl Planner<'_> {
         content.retain(|other| service.admits(*other) && !catalog.record(path).is_released(*other));
         if let Some(node) = node {
             let host = catalog.node_name(node);
-            // A renamed directory or a missing disk looks the same as one that the user has deleted.
-            let record = catalog.record(path);
-            if record.copies.contains_key(&node)
-                && !record.claims.iter().all(|claim| self.is_void(path, claim))
-                && self.status(path, node).is_some_and(|it| !it.exists)
-            {
+            if self.has_vanished(path, node) {
                 let has_standby = catalog.standbys().iter().any(|it| it.can_replace(path));
                 let other = content.first().map(|it| catalog.node_name(*it)).map(|other| {
                     format!(

@@ -83,7 +83,7 @@ impl Planner<'_> {
                 "the image keeps its data in {target}, which would no longer be {data}: mount that at {target} again"
             ),
             Some(new) => format!(
-                "{target} would start empty, because the new {} replaces {data}: correct the name",
+                "{target} would start empty, because the new {} replaces {data}: correct the name, move the data",
                 describe(&new.name)
             ),
         };
@@ -96,8 +96,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Refuses a relative path that replaces a bind, as when a stack is deployed from another copy of
-    /// its files: if it is missing, or if the service has its data on another node.
+    /// Refuses a relative path that replaces a bind whose files are on another node, as when a stack is
+    /// deployed from another copy of its files.
     fn check_directory(&self, service: &Planned<'_>, current: &Definition<'_>, old: &Source<'_>) {
         let is_replacement = |new: &Source<'_>| {
             is_bind(&old.name) && service.is_relative(&new.name) && !current.mounts(&new.name)
@@ -118,12 +118,6 @@ impl Planner<'_> {
             service.refuse(&format!(
                 "the service has its files on {host}, but {path} is on this node: deploy from the \
                  same directory, or copy the files here and run 'skep service rm {name}' first"
-            ));
-        } else if exists(&old.name, node) {
-            service.refuse(&format!(
-                "the service mounts {} now, and {path} does not exist: correct the name, deploy from \
-                 the same directory, move the data, or create the new directory to start empty",
-                old.name
             ));
         }
     }

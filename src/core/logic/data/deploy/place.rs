@@ -285,8 +285,13 @@ impl Planner<'_> {
             }
             result.pin = pin.map(|node| node.to_string()).unwrap_or_default();
             result.allowed_nodes = self.nodes().filter(allowed).map(|it| it.to_string()).collect();
-            result.note =
-                self.note(service, &nodes).filter(|_| !placement.follows).unwrap_or_default();
+            let is_new = placement
+                .found
+                .iter()
+                .any(|it| !it.is_in_use && std::ptr::eq(it.service, *service))
+                || (service.old.is_none() && service.data().is_empty());
+            let is_news = is_new && service.eligible.len() > 1 && !placement.follows;
+            result.note = self.note(service, &nodes).filter(|_| is_news).unwrap_or_default();
         }
     }
 
@@ -302,6 +307,11 @@ impl Planner<'_> {
                 );
             }
         }
+        // The CLI shortens the name to its key in the file, which may be any word.
+        let is_volume = |name: &&mut String| {
+            service.kind().is_compose() && !is_bind(name) && !name.contains(' ')
+        };
+        data.iter_mut().filter(is_volume).for_each(|name| name.insert_str(0, "volume "));
         let hosts =
             Vec::from_iter(nodes.iter().map(|node| self.catalog.node_name(*node))).join(" or ");
         let text = match (data.join(", "), nodes) {

@@ -18,6 +18,10 @@ use crate::model::volume::{LABEL_SHAREABLE, describe, is_bind};
 
 impl Planner<'_> {
     pub(super) fn check_writers(&self, service: &Planned<'_>) {
+        // A skipped service does not start. It may only stand beside its one-off task.
+        if service.context.is_skipped && !self.context.prune {
+            return;
+        }
         for orphan in &self.orphans {
             let message =
                 self.left_behind(service, orphan).or_else(|| self.second_writer(service, orphan));

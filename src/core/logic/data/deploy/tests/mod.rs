@@ -288,8 +288,11 @@ fn a_deploy_does_not_guess_which_data_a_service_gets() {
     let copies = "copy v n2, copy v n3, content v n3";
     let images = "image a_data_1 n2, image a_data_1 n3, content a_data_1 n2";
     for (file, facts, message) in [
-        ("a /s", "used /s n2 a", "E \"/s\" is no longer on n2"),
-        ("b ./x", "used /p/x here a", "E 'skep volume release /p/x'"),
+        ("a /s", "used /s n2 a", "W /s no longer exists on n2, so it starts empty"),
+        ("b ./x", "used /p/x here a", "W /p/x no longer exists, so it starts empty"),
+        ("a /usb/s", "used /usb/s n2 a, content /usb n2", "W /usb/s no longer exists on n2"),
+        ("a /usb/s", "used /usb/s n2 a, empty /usb n2", "E \"/usb/s\" is no longer on n2"),
+        ("b ./x", "used /p/x here a-other, runs here a-other ./x", "E 'skep volume release /p/x'"),
         ("a /s", "used /s n2 a, content /s n3", "E 'skep volume release --to n3 /s'"),
         ("a /s", "used /s n2 a, empty /s n2", ""),
         ("a /s", "claim /s n2 a", ""),

@@ -1,0 +1,89 @@
+//! Keeps the names of containers unique in the cluster. Commands and scripts find them by name.
+
+use super::services::ServicePlan;
+use crate::cli::deploy::removal::Removal;
+use crate::cli::deploy::spec::{key_of, stack_of};
+use crate::compose::diagnostic::Diagnostics;
+use crate::model::compose_labels::CONTAINER_NAME;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::kind::ServiceKind;
+
+/// The name that the service gives its first container, unless skep generates it.
+pub(crate) fn of(spec: &ServiceSpec) -> Option<String> {
+    let own = spec.task_template.container_spec.iter().map(|it| &it.labels);
+    let declared = own.chain([&spec.labels]).find_map(|labels| labels.get(CONTAINER_NAME));
+    let project = stack_of(&spec.labels).filter(|_| spec.kind() == ServiceKind::Compose);
+    declared.cloned().or_else(|| Some(format!("{}-{}-1", project?, key_of(spec))))
+}
+
+fn describe(holder: &ServiceSpec) -> String {
+    match stack_of(&holder.labels) {
+        _ if holder.kind().is_standalone() => "a container of 'run'".to_owned(),
+        Some(project) => format!("service {} of project {project}", key_of(holder)),
+        None => format!("service {}", holder.name),
+    }
+}
+
+/// The error for a name that `holder` has.
+pub(crate) fn conflict(name: &str, holder: &ServiceSpec) -> String {
+    let command = match holder.kind().is_compose() {
+        true => format!("rm -f {name}"),
+        false => format!("service rm {}", holder.name),
+    };
+    format!(
+        "the container name {name:?} is already in use by {}: choose another, or run 'skep {command}'",
+        describe(holder)
+    )
+}
+
+/// Refuses a new duplicate, and warns of one that exists.
+pub(super) fn check(
+    services: &[ServicePlan],
+    deployed: &[Service],
+    pruned: &[Removal],
+    diagnostics: &mut Diagnostics,
+) {
+    let written = || services.iter().filter(|it| !it.desired.is_skipped);
+    let remains = |other: &&Service| {
+        pruned.iter().all(|it| it.id != other.id)
+            && written().all(|it| it.name() != other.spec.name)
+    };
+    let others = deployed.iter().filter(remains).map(|it| (&it.spec, false));
+    let all = others.chain(written().map(|it| (&it.desired.spec, true)));
+    let all = Vec::from_iter(all.map(|(spec, is_written)| (of(spec), spec, is_written)));
+    for service in written().filter(|it| it.desired.spec.kind().is_compose()) {
+        let (origin, spec) = (&service.desired.origin, &service.desired.spec);
+        let Some(name) = of(spec) else { continue };
+        let mut earlier = all.iter().take_while(|it| it.1.name != spec.name);
+        let Some((_, holder, is_written)) = earlier.find(|it| it.0.as_ref() == Some(&name)) else {
+            continue;
+        };
+        let has_it = |service: &str| {
+            deployed
+                .iter()
+                .any(|it| it.spec.name == service && of(&it.spec).as_ref() == Some(&name))
+        };
+        let other = key_of(holder);
+        if has_it(&spec.name) && has_it(&holder.name) {
+            let message = format!(
+                "{} has the container name {name:?} too, so commands cannot use it: change one",
+                describe(holder)
+            );
+            origin.warning(diagnostics, message);
+        } else if *is_written {
+            origin.error(
+                diagnostics,
+                format!("service {other} has the same container_name: change one"),
+            );
+        } else if stack_of(&holder.labels) == stack_of(&spec.labels) && !holder.kind().is_one_off()
+        {
+            let message = format!(
+                "the container name {name:?} is already in use by service {other}: if this one \
+                 replaces it, run 'skep compose up -d --remove-orphans'"
+            );
+            origin.error(diagnostics, message);
+        } else {
+            origin.error(diagnostics, conflict(&name, holder));
+        }
+    }
+}
