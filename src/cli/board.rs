@@ -113,8 +113,11 @@ fn render(rows: &[Row], height: usize, width: usize, has_colour: bool, spins: bo
         shown.truncate(height - 1);
     }
     let widest = |text: fn(&Row) -> &str| shown.iter().map(|row| text(row).chars().count()).max();
-    let name_width = widest(|row| &row.name).unwrap_or(0);
-    let room = width.saturating_sub(name_width + " x   9999.9s".len()).max(STATE_CHARS_MIN);
+    let rest = " x   9999.9s".len();
+    let name_width = widest(|row| &row.name)
+        .unwrap_or(0)
+        .min(width.saturating_sub(rest + STATE_CHARS_MIN).max(1));
+    let room = width.saturating_sub(name_width + rest).max(STATE_CHARS_MIN);
     let state_width = widest(|row| &row.state).unwrap_or(0).clamp(STATE_CHARS_MIN, room);
     let line = |Row { name, mark, state, elapsed, .. }: &Row| {
         let frame = (elapsed.as_millis() / FRAME_INTERVAL.as_millis()) as usize % SPINNER.len();
@@ -124,6 +127,7 @@ fn render(rows: &[Row], height: usize, width: usize, has_colour: bool, spins: bo
             Mark::Failed => ('✘', 31),
         };
         let (state, seconds) = (ellipsis(state, state_width), elapsed.as_secs_f32());
+        let name = ellipsis(name, name_width.max(1));
         let text = format!("{name:name_width$}  {state:state_width$} {seconds:4.1}s");
         let text = ellipsis(&text, width.saturating_sub(3).max(1));
         if has_colour {
@@ -217,7 +221,12 @@ pub(crate) fn hidden<T>(work: impl FnOnce() -> T) -> T {
         std::mem::take(&mut board.rows)
     };
     let result = work();
-    BOARD.lock().rows.extend(rows);
+    let mut board = BOARD.lock();
+    if board.is_open {
+        // A line of spaces wraps only if `work` has not ended its last line.
+        write!(io::stderr(), "{:1$}\r", "", size().1).unwrap_or_default();
+    }
+    board.rows.extend(rows);
     result
 }
 
@@ -256,6 +265,7 @@ mod tests {
             screen(3, 34),
             " ✘ worker  Failed           15.2s\n ⠸ web     Waiting for db …  1.3s\n   and 2 more"
         );
+        assert!(screen(9, 25).ends_with(" ⠸ web  Waiting f…  1.3s"), "a long name leaves room");
         for width in 4..60 {
             assert!(screen(9, width).lines().all(|it| it.chars().count() <= width), "{width}");
         }

@@ -39,8 +39,8 @@ use self::args::argv::{self, EarlyExit, Invocation};
 use self::args::help;
 use self::attach::exec;
 use self::commands::{
-    backup, cluster_check, completion, container, dashboard, host, image, login, network, node,
-    payload, service, stack, swarm, system, unlock, volume,
+    backup, cluster_check, completion, container, dashboard, full_name, host, image, login,
+    network, node, payload, service, stack, swarm, system, unlock, volume,
 };
 use self::defaults::{DEFAULT_HOST, DOCKER_HOST};
 use self::input::join_file;
@@ -132,9 +132,10 @@ fn execute(
         None => swarm::default_host(&command)?,
     };
     let mut context = Context::new(&host)?;
-    let result = dispatch(command, &mut context, hooks);
-    let explain = |error| commands::full_name::explain(error, typed, invocation, &context.client);
-    let result = result.map_err(explain);
+    let result = full_name::check_import(typed, invocation, &context.client).and_then(|()| {
+        let result = dispatch(command, &mut context, hooks);
+        result.map_err(|error| full_name::explain(error, typed, invocation, &context.client))
+    });
     // What a failed command printed is shown before its error.
     let flushed = context.flush();
     context.client.close();

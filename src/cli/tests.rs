@@ -202,7 +202,7 @@ fn info(path: &[&str]) -> CommandInfoWithArgs {
 
 fn sample(kind: &str) -> &'static str {
     match kind {
-        "uint" | "int" | "decimal" | "float" => "1",
+        "uint" | "seconds" | "int" | "decimal" | "float" => "1",
         "bytes" => "64m",
         "duration" => "1s",
         "bool" => "true",

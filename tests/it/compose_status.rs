@@ -44,6 +44,8 @@ fn a_blocked_dependency_fails_the_command_and_start_completes_it() {
     wait_for_status(&project, "db", "(unhealthy)");
     assert_reports(&project, 1, "up -d", "service web: it needs db, which is unhealthy");
     assert_eq!(project.states(), "db=running web=running");
+    assert_reports(&project, 0, "restart -t 0", "Starting service app_web");
+    assert_eq!(project.states(), "db=running web=running");
     project.ok("rm -fs web");
     assert_reports(&project, 0, "restart", "no container exists for web");
 }
@@ -77,6 +79,46 @@ fn a_definition_that_cannot_start_is_not_kept() {
     assert_eq!(project.ok("ps -q"), id);
     project.ok("restart");
     assert_eq!(project.states(), "web=running");
+}
+
+#[test]
+fn an_attached_up_and_a_stopped_service_keep_no_such_definition_either() {
+    let node = Node::swarm();
+    let file =
+        |command: &str| format!("\n  web: {{<<: *box, restart: always, command: {command}}}");
+    let project = Project::new(&node, &file("sleep 999"));
+    project.ok("up -d");
+    project.write(&file("absent"));
+    let errors = assert_reports(&project, 1, "up", "It keeps its previous definition");
+    assert_eq!(errors.matches("executable file not found").count(), 1, "{errors}");
+    assert_eq!(project.states(), "web=running");
+    project.ok("stop");
+    assert_reports(&project, 1, "up -d", "It keeps its previous definition");
+    project.ok("start");
+}
+
+#[test]
+fn a_link_to_an_absent_disk_and_a_volumes_key_are_refused() {
+    let node = Node::swarm();
+    let services =
+        "\n  db: {<<: *box, volumes: ['./data:/data', 'files:/files']}\nvolumes: {files: }";
+    let project = Project::new(&node, services);
+    fs::create_dir(project.path("usb")).unwrap();
+    std::os::unix::fs::symlink("usb", project.path("data")).unwrap();
+    project.ok("up -d");
+    project.ok("exec db touch /data/row");
+    project.ok("down");
+    fs::rename(project.path("usb"), project.path("absent")).unwrap();
+    let errors = assert_reports(&project, 1, "up -d", "is no longer on");
+    assert!(!errors.contains("WARNING"), "{errors}");
+
+    let mut import = node.command(env!("CARGO_BIN_EXE_skep"));
+    import
+        .args(["volume", "import", "files", "-i", "../busybox.tar"])
+        .current_dir(project.path(""));
+    let errors = String::from_utf8(import.output().unwrap().stderr).unwrap();
+    assert_eq!(Vec::from_iter(remedies(&errors)), ["volume import app_files -i ../busybox.tar"]);
+    assert_eq!(run(&node, "volume ls -q"), "app_files");
 }
 
 #[test]
@@ -152,6 +194,9 @@ fn a_container_name_is_unique_in_the_cluster() {
     run(&node, "run -d --name kuma --stop-signal KILL busybox:1 sleep 999");
     project.write(&(named("b", "db") + &named("c", "kuma")));
     assert_reports(&project, 1, "up -d", "'skep rm -f kuma'");
+    project.write(&(named("b", "db") + "\n  pool: {<<: *box, scale: 2}"));
+    project.ok("up -d");
+    assert_reports(&project, 1, "run --name app-pool-2 b true", "in use by service pool");
     // An earlier release has accepted such a duplicate.
     run(&node, "service update -d --container-label-add skep.container_name=db run-kuma_container");
     assert_reports(&project, 0, "up -d", "has the container name \"db\" too");

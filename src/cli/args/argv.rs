@@ -199,7 +199,10 @@ fn descend(command: CommandContext, name: &str) -> Result<CommandContext, EarlyE
         }
         None => {
             let candidates = command.info.commands.iter().map(|sub| sub.name);
-            let suggestion = nearest::nearest(name, candidates).map(str::to_owned);
+            let is_compose = command.path.is_empty() && matches!(name, "up" | "down");
+            let suggestion = is_compose.then(|| format!("compose {name}"));
+            let suggestion =
+                suggestion.or_else(|| nearest::nearest(name, candidates).map(str::to_owned));
             Err(EarlyExit::UnknownCommand(Box::new(command), name.to_owned(), suggestion))
         }
     }
@@ -289,8 +292,8 @@ fn check_rollback(command: &CommandContext, flags: &Flags) -> Result<(), EarlyEx
 #[derive(Default)]
 struct Flags {
     values_by_flag: BTreeMap<&'static str, (bool, Vec<String>)>,
-    /// The positional that the last flag stands for.
-    positional: Option<String>,
+    /// The subcommand that the last flag stands for.
+    subcommand: Option<String>,
 }
 
 impl Flags {
@@ -316,7 +319,7 @@ impl Flags {
             } else {
                 positionals.push(arg.clone());
             }
-            positionals.extend(self.positional.take());
+            positionals.extend(self.subcommand.take());
             if stop_at_positional && !positionals.is_empty() {
                 break;
             }
@@ -383,15 +386,13 @@ impl Flags {
                 return self.parse_long(command, &format!("{name}{value}"), rest);
             }
             Rule::Means(text) => return self.parse_long(command, text, rest),
-            Rule::Subcommand(name) => self.positional = Some(name.to_owned()),
-            Rule::Argument | Rule::IgnoredWithValue => {
-                let next = || rest.split_first().map(|(value, rest)| (value.as_str(), rest));
-                let (value, rest) = (value.map(|value| (value, rest)).or_else(next))
-                    .ok_or_else(|| invalid(format!("flag needs an argument: {flag}")))?;
-                self.positional = (rule == Rule::Argument).then(|| value.to_owned());
-                return Ok(rest);
+            Rule::Subcommand(name) => self.subcommand = Some(name.to_owned()),
+            Rule::IgnoredWithValue if value.is_none() => {
+                return rest
+                    .get(1..)
+                    .ok_or_else(|| invalid(format!("flag needs an argument: {flag}")));
             }
-            Rule::Ignored => {}
+            Rule::Ignored | Rule::IgnoredWithValue => {}
             Rule::Unsupported => {
                 return Err(invalid(format!(
                     "{flag} is a Docker flag that skep does not support yet"

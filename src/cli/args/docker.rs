@@ -10,8 +10,6 @@ pub(crate) enum Rule {
     Means(&'static str),
     /// It stands for this subcommand.
     Subcommand(&'static str),
-    /// Its value is the command's argument.
-    Argument,
     /// It has no effect on what Docker does either.
     Ignored,
     IgnoredWithValue,
@@ -51,6 +49,11 @@ const FLAGS: [(&str, &str, Rule); 36] = [
     ("compose build", "compress force-rm no-rm parallel", Rule::Ignored),
     ("compose build", "memory m progress", Rule::IgnoredWithValue),
     ("compose build", "builder check print provenance push sbom", Rule::Unsupported),
+    (
+        "compose down,compose pull,compose restart,compose rm,compose start,compose stop",
+        "dry-run",
+        Rule::Unsupported,
+    ),
     ("compose down", "volume", Rule::Renamed("volumes")),
     ("compose exec,compose run", "no-TTY", Rule::Renamed("no-tty")),
     ("compose pull", "no-parallel parallel", Rule::Ignored),
@@ -84,7 +87,6 @@ const FLAGS: [(&str, &str, Rule); 36] = [
     ("swarm init,init", "data-path-addr data-path-port external-ca", Rule::Unsupported),
     ("swarm join,join", "data-path-addr", Rule::Unsupported),
     ("swarm update,update", "external-ca restart", Rule::Unsupported),
-    ("volume create", "name", Rule::Argument),
     ("container ls", "size s", Rule::Unsupported),
 ];
 
@@ -141,7 +143,6 @@ mod tests {
                 "run --network n --network-alias a --dns-option o i",
             ),
             ("create --kernel-memory 4m --disable-content-trust=true i", "create i"),
-            ("volume create --name v", "volume create v"),
             ("stack --orchestrator swarm ls --orchestrator=swarm", "stack ls"),
             ("node remove n", "node rm n"),
             ("compose --version", "compose version"),

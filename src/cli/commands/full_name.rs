@@ -15,21 +15,41 @@ pub(in crate::cli) fn explain(
     invocation: &Invocation,
     client: &Client,
 ) -> CliError {
+    match error {
+        CliError::Daemon { .. } | CliError::Plain(_) | CliError::Reported => {
+            suggest(typed, invocation, client).unwrap_or(error)
+        }
+        error => error,
+    }
+}
+
+/// Refuses an import that would create a volume which the project does not use.
+pub(in crate::cli) fn check_import(
+    typed: &[String],
+    invocation: &Invocation,
+    client: &Client,
+) -> Result<(), CliError> {
+    let error = is_import(invocation).then(|| suggest(typed, invocation, client));
+    error.flatten().map_or(Ok(()), Err)
+}
+
+fn is_import(invocation: &Invocation) -> bool {
+    invocation.path == ["volume", "import"]
+}
+
+fn suggest(typed: &[String], invocation: &Invocation, client: &Client) -> Option<CliError> {
     let kind = match invocation.path[..] {
-        [_, "create" | "run" | "ls" | "prune"] => return error,
+        [_, "create" | "run" | "ls" | "prune"] => return None,
         ["container", _] | ["exec" | "inspect"] => "container",
         [kind @ ("network" | "service" | "volume"), ..] => kind,
-        _ => return error,
+        _ => return None,
     };
-    if !matches!(error, CliError::Daemon { .. } | CliError::Plain(_) | CliError::Reported) {
-        return error;
-    }
     let names = invocation.args.iter().skip_while(|it| *it != "--").skip(1);
     // `cp` and `service scale` have more after the name.
     let names = names.filter_map(|it| it.split([':', '=']).next());
     let names = Vec::from_iter(names.take(if invocation.path.contains(&"exec") { 1 } else { 16 }));
-    let renames = renames(kind, &names, client).unwrap_or_default();
-    let Some((key, full)) = renames.first() else { return error };
+    let renames = renames(kind, &names, is_import(invocation), client)?;
+    let (key, full) = renames.first()?;
     let mut pending = renames.clone();
     let words = Vec::from_iter(typed.iter().map(|word| {
         let found = pending.iter().position(|it| word.split([':', '=']).next() == Some(&it.0));
@@ -38,11 +58,18 @@ pub(in crate::cli) fn explain(
             .to_string()
     }));
     let command = command_line(&format!("skep {}", words.join(" ")));
-    plain(format!("the {kind} {key} of this folder's project has the name {full}\nRun:\n{command}"))
+    Some(plain(format!(
+        "no such {kind}: {key}\nThe one in this folder's project is {full}:\n{command}"
+    )))
 }
 
-/// The `names` that the cluster has only under their full names, each with that name.
-fn renames(kind: &str, names: &[&str], client: &Client) -> Option<Vec<(String, String)>> {
+/// The `names` that the cluster lacks, each with its full name. That must exist, unless it `may_be_new`.
+fn renames(
+    kind: &str,
+    names: &[&str],
+    may_be_new: bool,
+    client: &Client,
+) -> Option<Vec<(String, String)>> {
     let options = LoadOptions { need: Need::Names, skip_consistency: true, ..<_>::default() };
     let project = load::load_silently(&options).ok()?.0?;
     let (root, is_container) = (&project.root, kind == "container");
@@ -60,7 +87,9 @@ fn renames(kind: &str, names: &[&str], client: &Client) -> Option<Vec<(String, S
             None if is_container => format!("{project}-{key}-1"),
             None => format!("{project}_{key}"),
         };
-        let is_meant = find(key).is_err_and(|it| it.is_not_found()) && find(&full).is_ok();
+        let is_meant = find(key).is_err_and(|it| it.is_not_found())
+            && full != *key
+            && (may_be_new || find(&full).is_ok());
         is_meant.then(|| ((*key).to_owned(), full))
     };
     Some(names.iter().filter_map(rename).collect())

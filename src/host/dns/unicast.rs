@@ -104,7 +104,7 @@ impl Lookup<'_> {
     }
 
     async fn ask(&self, server: SocketAddr, name: &[u8], kind: u16) -> Answer {
-        let exchange = exchange::ask(server, name, kind, &self.config);
+        let exchange = exchange::ask(server, name, kind, self.config);
         let result = until(self.server_deadline(), exchange).await;
         let result = result.unwrap_or_else(|| Err(ErrorKind::TimedOut.into()));
         result.map_err(|error| format!("{}: {error}", server.ip()))

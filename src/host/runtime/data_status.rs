@@ -11,6 +11,7 @@ use super::mounts::require_mounted;
 use super::{Runtime, data_version, fs_timeout};
 use crate::base::time::Wall;
 use crate::host::os::mount_table;
+use crate::model::engine::volume::KIND_BROKEN_LINK;
 use crate::model::engine::volume::{
     DataSize, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
 };
@@ -89,7 +90,11 @@ pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeE
     // After the access, which triggers an automount.
     let file_system = mount_table::file_system_type(path).context("find the mount of", path)?;
     let is_network = NETWORK_TYPES.iter().any(|it| file_system == Path::new(it));
-    let Some(metadata) = metadata else { return Ok(DataStatus { is_network, ..<_>::default() }) };
+    let Some(metadata) = metadata else {
+        let is_broken = path.ancestors().any(|it| it.is_symlink() && !it.exists());
+        let kind = if is_broken { KIND_BROKEN_LINK.to_owned() } else { String::new() };
+        return Ok(DataStatus { is_network, kind, ..<_>::default() });
+    };
     let (kind, has_content) = match metadata.file_type() {
         kind if kind.is_dir() => {
             let mut entries = fs::read_dir(path).context("read", path)?.flatten();

@@ -12,17 +12,19 @@ use crate::cli::attach::signals::{self, INTERRUPTED};
 use crate::cli::board::{self, Mark};
 use crate::cli::client::Client;
 use crate::cli::context::Context;
+use crate::cli::deploy::apply::replacement;
 use crate::cli::deploy::apply::stop;
 use crate::cli::deploy::options::DeployOptions;
 use crate::cli::deploy::select::{full_names, position};
 use crate::cli::deploy::spec::row_name;
 use crate::cli::deploy::spec::{dependencies, key_of};
 use crate::cli::deploy::wait::replicas;
+use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::deploy::{cluster, deploy_observed};
 use crate::cli::error::{CliError, exit_with, plain, report};
 use crate::cli::output::age::parse_micros;
 use crate::cli::output::task_pull;
-use crate::cli::tasks::{ObservedTask, describe};
+use crate::cli::tasks::{ObservedTask, explain};
 use crate::compose::node::Value;
 use crate::compose::project::Project;
 use crate::compose::stack::Stack;
@@ -59,8 +61,12 @@ pub(super) struct Attached<'a> {
     earlier: Option<BTreeSet<String>>,
     /// The tasks whose end has been handled.
     ended: BTreeSet<String>,
-    /// The last reported error of each waiting task.
+    /// The services from before the deploy.
+    previous: Vec<Service>,
+    /// The last reported error of each service whose task waits or cannot start.
     errors: BTreeMap<String, String>,
+    /// Since when the tasks of each service have failed without running.
+    unstartable: BTreeMap<String, Instant>,
     /// The retried services whose last exit was a failure.
     failing: BTreeSet<String>,
     first_failure: Option<Instant>,
@@ -110,7 +116,9 @@ impl<'a> Attached<'a> {
             follower: Follower::new(style, None),
             earlier: None,
             ended: BTreeSet::new(),
+            previous: Vec::new(),
             errors: BTreeMap::new(),
+            unstartable: BTreeMap::new(),
             failing: BTreeSet::new(),
             first_failure: None,
             abort_status: None,
@@ -140,8 +148,13 @@ impl<'a> Attached<'a> {
         while deployed.is_ok() && idle_polls < IDLE_POLLS && self.early_status().is_none() {
             let is_active = outage.tolerate(self.poll(ctx))?.unwrap_or(true);
             idle_polls = if is_active { 0 } else { idle_polls + 1 };
+            if self.unstartable.values().any(|since| since.elapsed() >= RETRY_PERIOD) {
+                return Err(self.undo_unstartable(ctx)?);
+            }
             std::thread::sleep(POLL_INTERVAL);
         }
+        let unstarted =
+            (!self.unstartable.is_empty()).then(|| self.undo_unstartable(ctx)).transpose()?;
         let (status, failing) = (self.early_status(), Vec::from_iter(self.failing.clone()));
         if status.is_some() || (deployed.is_ok() && !failing.is_empty()) {
             let services = list(&ctx.client, &self.project, &self.names)?;
@@ -157,7 +170,9 @@ impl<'a> Attached<'a> {
             _ if IS_INTERRUPTED.load(Ordering::Relaxed) => exit_with(INTERRUPTED),
             (Some(status), None, _) | (_, _, Some(status)) if status != 0 => exit_with(status),
             _ if deployed.is_err() => deployed,
-            _ if self.has_rejected_task => Err(plain("a container could not be started")),
+            _ if self.has_rejected_task => {
+                Err(unstarted.unwrap_or_else(|| plain("a container could not be started")))
+            }
             (_, Some(key), None) => Err(plain(format!("service {key} has ended without a status"))),
             (None, ..) if !failing.is_empty() => {
                 Err(plain(format!("only failing services remained: {}", failing.join(", "))))
@@ -208,6 +223,7 @@ impl<'a> Attached<'a> {
         let mut state = State::fetch(&ctx.client, &self.project)?;
         if self.earlier.is_none() {
             self.handle_interrupts(&ctx.client)?;
+            self.previous.clone_from(&state.services);
             self.earlier = Some(state.tasks.iter().map(|it| it.id.clone()).collect());
             self.ended
                 .extend(state.tasks.iter().filter(|it| it.has_ended()).map(|it| it.id.clone()));
@@ -223,12 +239,7 @@ impl<'a> Attached<'a> {
             else {
                 continue;
             };
-            let (error, has_run) =
-                (&task.status.err, task.verdict.has_process() || task.exit_code().is_some());
-            if !has_run && !error.is_empty() && self.errors.get(&task.id) != Some(error) {
-                self.errors.insert(task.id.clone(), error.clone());
-                ctx.print_error(&describe(task, service))?;
-            }
+            self.report_obstacle(ctx, task, service)?;
             if task.has_ended() {
                 self.handle_exit(ctx, task, service)?;
             }
@@ -253,6 +264,44 @@ impl<'a> Attached<'a> {
         Ok(is_active)
     }
 
+    fn report_obstacle(
+        &mut self,
+        ctx: &mut Context,
+        task: &ObservedTask,
+        Service { spec, .. }: &Service,
+    ) -> Result<(), CliError> {
+        if task.verdict.has_process() || task.exit_code().is_some() {
+            if self.earlier.iter().all(|it| !it.contains(&task.id)) {
+                self.errors.remove(&spec.name);
+                self.unstartable.remove(&spec.name);
+            }
+            return Ok(());
+        }
+        if task.verdict == Verdict::Failed {
+            self.unstartable.entry(spec.name.clone()).or_insert_with(Instant::now);
+        }
+        let error = format!("service {}: {}", spec.name, explain(task));
+        if task.status.err.is_empty() || self.errors.get(&spec.name) == Some(&error) {
+            return Ok(());
+        }
+        ctx.print_error(&error)?;
+        self.errors.insert(spec.name.clone(), error);
+        Ok(())
+    }
+
+    /// Returns the error for the services that cannot start, after giving them their definitions back.
+    fn undo_unstartable(&self, ctx: &Context) -> Result<CliError, CliError> {
+        let (mut lines, now) = (Vec::new(), Snapshot::fetch(&ctx.client, &self.project)?);
+        for name in self.unstartable.keys() {
+            ctx.show(row_name(name, &self.project), Mark::Failed, "Failed");
+            let old = self.previous.iter().find(|it| it.spec.name == *name);
+            let is_undone = old.map_or(Ok(false), |old| replacement::undo(ctx, old, &now))?;
+            let undone = if is_undone { replacement::UNDONE } else { "" };
+            lines.push(format!("a container of service {name} could not be started{undone}"));
+        }
+        Ok(plain(lines.join("\n")))
+    }
+
     fn handle_exit(
         &mut self,
         ctx: &mut Context,
@@ -260,7 +309,6 @@ impl<'a> Attached<'a> {
         service: &Service,
     ) -> Result<(), CliError> {
         self.ended.insert(task.id.clone());
-        self.errors.remove(&task.id);
         let (name, key) = (&service.spec.name, key_of(&service.spec));
         let (status, args) = (task.exit_code().unwrap_or(1), self.args);
         self.has_rejected_task |= task.verdict == Verdict::Failed && task.exit_code().is_none();

@@ -83,6 +83,7 @@ const fn has_board(command: &ComposeCommand) -> bool {
         C::Up(Up { dry_run, .. }) | C::Update(Update { dry_run, .. }) => !*dry_run,
         C::Create(_)
         | C::Down(_)
+        | C::Kill(_)
         | C::Pull(_)
         | C::Restart(_)
         | C::Scale(_)

@@ -5,7 +5,7 @@ mod display;
 pub(crate) mod files;
 pub(crate) mod hooks;
 pub(crate) mod project_files;
-mod replacement;
+pub(crate) mod replacement;
 pub(crate) mod rollout;
 mod standbys;
 pub(crate) mod stop;

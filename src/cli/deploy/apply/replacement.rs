@@ -8,6 +8,9 @@ use crate::cli::deploy::spec::image_of;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::CliError;
 use crate::cli::images::pull_pinned;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::TaskSpec;
+use crate::model::verdict::Verdict;
 
 /// Stops the old containers with the user's timeout, once their nodes have the new image.
 pub(super) fn stop_old(
@@ -29,24 +32,26 @@ pub(super) fn stop_old(
     stop_containers(&ctx.client, project, &current.id, seconds)
 }
 
-/// Gives a service that was running its previous definition back, if no container of the new one has
-/// run. Otherwise it would stay down after its next exit. Returns whether it did.
-pub(super) fn undo(
-    ctx: &Context,
-    service: &ServicePlan,
-    [before, now]: [&Snapshot; 2],
-) -> Result<bool, CliError> {
-    let new = &service.desired.spec;
-    let Some(old) =
-        service.current.as_ref().filter(|it| it.spec.task_template != new.task_template)
+/// What an error adds after [`undo`].
+pub(crate) const UNDONE: &str = "\nIt keeps its previous definition.";
+
+/// Gives a service its `old` definition back, if no container of the new one has run. Otherwise it
+/// would stay down after its next exit. Returns whether it did.
+pub(crate) fn undo(ctx: &Context, old: &Service, now: &Snapshot) -> Result<bool, CliError> {
+    let Some(Service { spec: new, .. }) = now.service(&old.spec.name).filter(|it| it.id == old.id)
     else {
         return Ok(false);
     };
-    let may_have_run = now
-        .tasks_of(&old.id)
+    let force_update = old.spec.task_template.force_update;
+    let is_changed =
+        old.spec.task_template != TaskSpec { force_update, ..new.task_template.clone() };
+    let mut tasks = now.tasks_of(&old.id);
+    let may_have_run = tasks
+        .clone()
         .any(|it| it.verdict.has_process() || it.exit_code().is_some() || it.is_node_absent);
-    let was_running = before.tasks_of(&old.id).any(|it| it.verdict.has_process());
-    if may_have_run || !was_running || !service.changes_definition() || old.is_held() {
+    // A task that only waits, as for its data, may yet start, and keeps nothing else from running.
+    let does_harm = now.has_outdated(old) || tasks.any(|it| it.verdict == Verdict::Failed);
+    if !is_changed || may_have_run || !does_harm || old.is_held() {
         return Ok(false);
     }
     let mut is_undone = false;

@@ -101,7 +101,7 @@ impl<'a> Rollout<'a> {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
-        self.undo_failed(ctx, [&before, &snapshot])?;
+        self.undo_failed(ctx, &snapshot)?;
         self.report_node_warnings(ctx)?;
         self.excuse_optional(ctx)?;
         self.result(&snapshot)
@@ -116,14 +116,14 @@ impl<'a> Rollout<'a> {
         due.try_for_each(|it| hooks::run(ctx, &it.desired.spec, POST_START, &before.tasks))
     }
 
-    fn undo_failed(&mut self, ctx: &Context, snapshots: [&Snapshot; 2]) -> Result<(), CliError> {
+    fn undo_failed(&mut self, ctx: &Context, snapshot: &Snapshot) -> Result<(), CliError> {
         let applies = self.is_compose() && self.attached;
         for service in self.plan.services.iter().filter(|_| applies) {
             let failure = self.progress.get_mut(service.name()).and_then(|it| it.failure.as_mut());
-            if let Some(failure) = failure
-                && replacement::undo(ctx, service, snapshots)?
+            if let Some((failure, old)) = failure.zip(service.current.as_ref())
+                && replacement::undo(ctx, old, snapshot)?
             {
-                failure.push_str("\nIt keeps its previous definition.");
+                failure.push_str(replacement::UNDONE);
             }
         }
         Ok(())
@@ -201,9 +201,16 @@ impl<'a> Rollout<'a> {
             if !has_failed && !self.skipped.contains_key(name.as_str()) {
                 readiness =
                     Readiness::Waiting(name.clone(), condition.unwrap_or(Condition::Started));
-            } else if required {
+            } else if required
+                && !(problem.is_some() && self.options.restarted.contains(service.name()))
+            {
+                // As in Compose, `restart` goes on although a dependency is unhealthy.
                 let state = problem.map(|it| format!(", which {it}")).unwrap_or_default();
-                let effect = if service.needs_write() { "not deployed, because " } else { "" };
+                let effect = match service.current.is_none() || service.changes_definition() {
+                    true => "not deployed, because ",
+                    false if service.needs_write() => "not started, because ",
+                    false => "",
+                };
                 return Readiness::Blocked(format!("{effect}it needs {name}{state}"));
             }
         }

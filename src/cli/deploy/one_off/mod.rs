@@ -61,8 +61,7 @@ pub(crate) fn take_name(ctx: &Context, name: &str) -> Result<(), CliError> {
         return Err(plain(format!("invalid container name {name:?}: use letters, digits and _.-")));
     }
     let services: Vec<Service> = ctx.client.get("/services")?;
-    let Some(holder) = services.iter().find(|it| names::of(&it.spec).as_deref() == Some(name))
-    else {
+    let Some(holder) = services.iter().find(|it| names::includes(&it.spec, name)) else {
         return Ok(());
     };
     let has_exited = |it: ContainerInspect| it.state.status == RunState::Exited;

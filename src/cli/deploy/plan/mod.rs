@@ -93,9 +93,7 @@ impl Plan {
             outdated_networks: &networks.outdated,
         };
         let mut services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
-        services.iter_mut().for_each(keep_job_unnamed);
-        check_names(&services, &cluster, &prune)?;
-        resources::check_volume_options(&ctx.client, &services, &cluster, &mut diagnostics);
+        prepare_services(ctx, &mut services, &cluster, &prune, &mut diagnostics)?;
         let fetch = if is_compose { Snapshot::fetch_confirmed } else { Snapshot::fetch };
         let snapshot = fetch(&ctx.client, &stack.name)?;
         let (data, mut notes) = place(
@@ -254,15 +252,19 @@ fn warn(
     Ok(())
 }
 
-/// Fails before the other checks, whose findings would follow from the conflict.
-fn check_names(
-    services: &[ServicePlan],
+/// A conflict of names fails at once, because the findings of later checks would follow from it.
+fn prepare_services(
+    ctx: &Context,
+    services: &mut [ServicePlan],
     cluster: &Cluster,
     prune: &[Removal],
+    diagnostics: &mut Diagnostics,
 ) -> Result<(), CliError> {
-    let mut diagnostics = Diagnostics::default();
-    names::check(services, &cluster.services, prune, &mut diagnostics);
-    load::report(diagnostics)
+    services.iter_mut().for_each(keep_job_unnamed);
+    resources::check_volume_options(&ctx.client, services, cluster, diagnostics);
+    let mut conflicts = Diagnostics::default();
+    names::check(services, &cluster.services, prune, &mut conflicts);
+    load::report(conflicts)
 }
 
 fn check_resources(

@@ -9,11 +9,21 @@ use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::kind::ServiceKind;
 
 /// The name that the service gives its first container, unless skep generates it.
-pub(crate) fn of(spec: &ServiceSpec) -> Option<String> {
+fn of(spec: &ServiceSpec) -> Option<String> {
     let own = spec.task_template.container_spec.iter().map(|it| &it.labels);
     let declared = own.chain([&spec.labels]).find_map(|labels| labels.get(CONTAINER_NAME));
     let project = stack_of(&spec.labels).filter(|_| spec.kind() == ServiceKind::Compose);
     declared.cloned().or_else(|| Some(format!("{}-{}-1", project?, key_of(spec))))
+}
+
+/// Whether one of the service's containers has this name.
+pub(crate) fn includes(spec: &ServiceSpec, name: &str) -> bool {
+    let replicas = spec.mode.replicated.as_ref().and_then(|it| it.replicas).unwrap_or(1);
+    let is_later = |(start, slot): (&str, &str)| {
+        slot.parse().is_ok_and(|it: u64| it <= replicas) && of(spec) == Some(format!("{start}-1"))
+    };
+    of(spec).as_deref() == Some(name)
+        || (replicas > 1 && name.rsplit_once('-').is_some_and(is_later))
 }
 
 fn describe(holder: &ServiceSpec) -> String {
@@ -26,7 +36,7 @@ fn describe(holder: &ServiceSpec) -> String {
 
 /// The error for a name that `holder` has.
 pub(crate) fn conflict(name: &str, holder: &ServiceSpec) -> String {
-    let command = match holder.kind().is_compose() {
+    let command = match holder.kind().is_compose() && holder.mode.count() == Some(1) {
         true => format!("rm -f {name}"),
         false => format!("service rm {}", holder.name),
     };
@@ -50,18 +60,16 @@ pub(super) fn check(
     };
     let others = deployed.iter().filter(remains).map(|it| (&it.spec, false));
     let all = others.chain(written().map(|it| (&it.desired.spec, true)));
-    let all = Vec::from_iter(all.map(|(spec, is_written)| (of(spec), spec, is_written)));
+    let all = Vec::from_iter(all);
     for service in written().filter(|it| it.desired.spec.kind().is_compose()) {
         let (origin, spec) = (&service.desired.origin, &service.desired.spec);
         let Some(name) = of(spec) else { continue };
-        let mut earlier = all.iter().take_while(|it| it.1.name != spec.name);
-        let Some((_, holder, is_written)) = earlier.find(|it| it.0.as_ref() == Some(&name)) else {
+        let mut earlier = all.iter().take_while(|it| it.0.name != spec.name);
+        let Some((holder, is_written)) = earlier.find(|it| includes(it.0, &name)) else {
             continue;
         };
         let has_it = |service: &str| {
-            deployed
-                .iter()
-                .any(|it| it.spec.name == service && of(&it.spec).as_ref() == Some(&name))
+            deployed.iter().any(|it| it.spec.name == service && includes(&it.spec, &name))
         };
         let other = key_of(holder);
         if has_it(&spec.name) && has_it(&holder.name) {

@@ -23,6 +23,8 @@ pub const KIND_DIRECTORY: &str = "directory";
 pub const KIND_FILE: &str = "file";
 pub const KIND_SOCKET: &str = "socket";
 pub const KIND_DEVICE: &str = "device";
+/// The path does not exist, because it leads through a symbolic link whose target is missing.
+pub const KIND_BROKEN_LINK: &str = "broken-link";
 
 engine! {
     /// A named directory of this node.
@@ -83,7 +85,7 @@ engine! {
             exists: bool,
             /// It is a file, or a directory that is not empty.
             has_content: bool,
-            /// Empty if it does not exist.
+            /// Empty or [`KIND_BROKEN_LINK`] if it does not exist.
             kind: String,
             /// It is on a network file system, or would be created on one.
             is_network: bool,

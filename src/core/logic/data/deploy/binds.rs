@@ -12,7 +12,9 @@ use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::logic::restore::hold_reason;
 use crate::model::engine::deploy::DeployPlan;
-use crate::model::engine::volume::{BindClaim, KIND_DEVICE, KIND_FILE, KIND_SOCKET};
+use crate::model::engine::volume::{
+    BindClaim, KIND_BROKEN_LINK, KIND_DEVICE, KIND_FILE, KIND_SOCKET,
+};
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::{DataLabels, overlaps};
 use crate::model::volume::{LABEL_PINNED, argument, is_bind};
@@ -131,6 +133,7 @@ impl Planner<'_> {
         let is_copy = |other: &NodeId| !catalog.record(path).is_released(*other);
         service.old.is_none()
             && self.has_vanished(path, node)
+            && self.status(path, node).is_some_and(|it| it.kind != KIND_BROKEN_LINK)
             && catalog.record(path).claims.iter().all(|it| catalog.service(&it.service).is_none())
             && !catalog.standbys().iter().any(|it| it.can_replace(path))
             && !self.nodes_with_content(path).iter().any(is_copy)

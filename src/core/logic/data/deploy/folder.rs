@@ -52,17 +52,29 @@ impl Planner<'_> {
         }
     }
 
-    /// Tells a user who may have deleted a directory to start afresh that its data is elsewhere.
+    /// Says that a directory's files are elsewhere. The user may have deleted it to start afresh, or
+    /// expect the output of a job in it.
     pub(super) fn report_away(
         &self,
         Found { service, name, is_in_use, .. }: &Found<'_>,
         node: NodeId,
     ) {
+        let (catalog, host) = (self.catalog, self.catalog.node_name(node));
         let is_new = service.old.is_none() && service.kind() == ServiceKind::Compose;
-        if is_new && *is_in_use && service.admits(self.local) && self.has_content(name, node) {
+        let claims = &catalog.record(name).claims;
+        let mut users = claims.iter().filter_map(|claim| catalog.service(&claim.service));
+        if is_new && *is_in_use && self.has_content(name, node) {
+            let remedy = match service.admits(self.local) {
+                true => "'skep compose move' brings it here",
+                false => "to start empty, delete it there after 'skep compose down'",
+            };
             service.warn(&format!(
-                "{name} is not in this folder, but keeps its data on {}: 'skep compose move' brings it here",
-                self.catalog.node_name(node)
+                "{name} is not in this folder, but keeps its data on {host}: {remedy}"
+            ));
+        } else if service.kind().is_one_off() && users.all(|it| it.spec.kind().is_one_off()) {
+            service.warn(&format!(
+                "the job runs on {host}, so its files in {name} are there and not in this folder: \
+                 print its output instead, or first run 'skep compose move'"
             ));
         }
     }

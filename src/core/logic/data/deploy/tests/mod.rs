@@ -290,6 +290,12 @@ fn a_deploy_does_not_guess_which_data_a_service_gets() {
     for (file, facts, message) in [
         ("a /s", "used /s n2 a", "W /s no longer exists on n2, so it starts empty"),
         ("b ./x", "used /p/x here a", "W /p/x no longer exists, so it starts empty"),
+        (
+            "a ./x only:n2 compose",
+            "used /p/x n2 a, content /p/x n2",
+            "W to start empty, delete it there",
+        ),
+        ("a v ./out once", "claim v n2 b, content v n2", "W its files in /p/out are there"),
         ("a /usb/s", "used /usb/s n2 a, content /usb n2", "W /usb/s no longer exists on n2"),
         ("a /usb/s", "used /usb/s n2 a, empty /usb n2", "E \"/usb/s\" is no longer on n2"),
         ("b ./x", "used /p/x here a-other, runs here a-other ./x", "E 'skep volume release /p/x'"),
@@ -369,7 +375,7 @@ fn replicas_under_compose_share_one_copy() {
         ("a v replicas:2 compose, b v compose", "copy v n2", "v on n2", ""),
         ("a ext replicas:2 compose", "copy ext n2", "ext on n2", ""),
         ("a /srv/a replicas:2 compose", "content /srv/a n3", "/srv/a on n3", ""),
-        ("a v replicas:3 compose", scaled, "v on n2", ""),
+        ("a v replicas:3 compose", scaled, "", ""),
         ("a /srv/a:ro compose", "content /srv/a n3", "/srv/a on n3", ""),
         ("a /s:ro compose", "runs n2 a /s:ro, empty /s n2, content /s n3", "/s on n3", ""),
         (
@@ -387,6 +393,12 @@ fn replicas_under_compose_share_one_copy() {
         outcome.assert_message(message, file);
         assert!(outcome.notes.concat().contains(note), "{file}: {:?}", outcome.notes);
     }
+    let outcome = deploy("a v replicas:3 compose", scaled);
+    assert_eq!(
+        Vec::from_iter(outcome.plan.services[0].allowed_nodes.iter().map(|it| node_name(it))),
+        ["n2"]
+    );
+    assert!(outcome.notes.is_empty(), "the placement is not new: {:?}", outcome.notes);
 }
 
 #[test]
