@@ -316,10 +316,12 @@ impl<'a> Attached<'a> {
             self.failing.remove(name);
         } else if self.retried.contains(name) && self.failing.insert(name.clone()) {
             self.first_failure.get_or_insert_with(Instant::now);
-            ctx.print_error(&format!(
-                "Service {key} has failed, and is retried while other services run. To prevent \
-                 that, set restart: \"no\"."
-            ))?;
+            if task.exit_code().is_some() {
+                ctx.print_error(&format!(
+                    "Service {key} has failed, and is retried while other services run. To prevent \
+                     that, set restart: \"no\"."
+                ))?;
+            }
         }
         // The deploy itself shuts down the tasks that it replaces.
         let is_earlier = self.earlier.iter().any(|it| it.contains(&task.id));

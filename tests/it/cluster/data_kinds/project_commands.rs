@@ -94,6 +94,21 @@ fn each_alarm_about_a_projects_standby_names_the_command_that_ends_it() {
 }
 
 #[test]
+fn a_backup_job_says_where_its_output_is_and_follows_the_data_back() {
+    let site = Site::new(2);
+    site.compose_file(&[DB]);
+    site.run("compose up -d");
+    site.run("compose move --force pi2");
+    let job = "services: {backup: {image: plain, volumes: ['./data:/data', './out:/out']}}";
+    site.put(PI1, "~/app/backup.yaml", job);
+    let backup = "compose -f backup.yaml run --rm backup touch /out/archive";
+    assert_has(&site.run(backup).err, &["its files in ./out are there", "'skep compose move'"]);
+    site.run("compose move --force");
+    site.run(backup);
+    assert!(site.path(PI1, "~/app/out/archive").exists());
+}
+
+#[test]
 fn a_project_starts_together_and_moves_as_a_whole() {
     let site = Site::new(3);
     let others = [

@@ -117,6 +117,21 @@ impl Planner<'_> {
         if is_output && self.services.iter().all(|it| is_run(it) || !it.new.mounts(name)) {
             return vec![self.local];
         }
+        // A service that only `compose run` starts follows its other data, not its earlier output.
+        let mut users = self.services.iter().filter(|it| it.new.mounts(name));
+        let is_for_runs = users.clone().any(|it| it.kind().is_one_off())
+            && users
+                .all(|it| it.kind().is_one_off() || (it.context.is_skipped && it.old.is_none()));
+        let has_other_data = || {
+            service.data().iter().any(|it| it != name && self.claimed_node(service, it).is_some())
+        };
+        if is_for_runs
+            && has_other_data()
+            && service.is_relative(name)
+            && !nodes.contains(&self.local)
+        {
+            return Vec::new();
+        }
         // An empty directory on an admitted node is the user's choice to start without the data.
         let may_have_path =
             |id: NodeId| is_bind(name) && self.status(name, id).is_none_or(|it| it.exists);

@@ -295,7 +295,16 @@ fn a_deploy_does_not_guess_which_data_a_service_gets() {
             "used /p/x n2 a, content /p/x n2",
             "W to start empty, delete it there",
         ),
-        ("a v ./out once", "claim v n2 b, content v n2", "W its files in /p/out are there"),
+        (
+            "a v ./out skipped, j v ./out once",
+            "claim v n2 b, content v n2",
+            "W its files in /p/out are there",
+        ),
+        (
+            "a v ./out skipped, j v ./out once",
+            "claim v here b, content v here, content /p/out n2",
+            "W /p/out has content on n2, and the service uses the path on here",
+        ),
         ("a /usb/s", "used /usb/s n2 a, content /usb n2", "W /usb/s no longer exists on n2"),
         ("a /usb/s", "used /usb/s n2 a, empty /usb n2", "E \"/usb/s\" is no longer on n2"),
         ("b ./x", "used /p/x here a-other, runs here a-other ./x", "E 'skep volume release /p/x'"),
