@@ -234,6 +234,25 @@ fn deleted_or_empty_directories_and_backup_jobs_are_no_accidents() {
 }
 
 #[test]
+fn a_tag_on_an_older_loaded_image_rolls_the_service_back() {
+    let node = Node::swarm();
+    let project = Project::new(&node, "\n  web: {<<: *box, image: 'app:1'}");
+    let (path, root) = (node.dir.join("app.tar"), node.dir.join("busybox-root"));
+    for year in [2024, 2025] {
+        let config = serde_json::json!({
+            "Env": ["PATH=/bin", format!("YEAR={year}")], "Created": format!("{year}-01-01T00:00:00Z")
+        });
+        crate::busybox::archive(&path, "app:1", &root, &config);
+        node.ok(&["load", "-i", path.to_str().unwrap()]);
+        run(&node, &format!("tag app:1 app:{year}"));
+        project.ok("up -d");
+    }
+    run(&node, "tag app:2024 app:1");
+    project.ok("up -d");
+    assert_eq!(project.ok("exec web $ echo $YEAR"), "2024");
+}
+
+#[test]
 fn run_and_kill_follow_dockers_habits() {
     let node = Node::swarm();
     let project = Project::new(&node, "\n  web: {<<: *box, restart: unless-stopped}");

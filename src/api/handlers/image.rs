@@ -286,9 +286,11 @@ pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<
         None => store.distribution(&image, login.as_ref()).map(|it| (it.digest, it.variants))?,
     };
     let tag = image.clone().without_digest();
-    let tagged = store
-        .tag_time(&tag)
-        .filter(|_| store.local_distribution(&tag).is_some_and(|it| it.digest == digest));
+    let has_tag = || {
+        store.local_distribution(&tag).is_some_and(|it| it.digest == digest)
+            || store.loaded_here(tag.canonical()) == Some(digest)
+    };
+    let tagged = store.tag_time(&tag).filter(|_| has_tag());
     let created = match (
         request.query.text("created"),
         tagged.and_then(|it| jiff::Timestamp::from_second(it).ok()),
