@@ -113,7 +113,8 @@ fn a_sole_manager_with_a_full_disk_says_why_a_task_is_not_replaced() {
     let fails =
         |name: String| node.skep_with_input(&["config", "create", &name, "-"], b"x").code != 0;
     assert!(names.any(fails), "the log still has space");
-    node.ok(&["kill", &container]);
+    let pid = node.ok(&["container", "inspect", "--format", "{{.State.Pid}}", &container]);
+    crate::node::run_checked(node.command("kill").args(["-9", &pid]));
     node.wait("compose ps names the disk", || {
         let warning = project.exits(0, "ps").err;
         (warning.contains("WARNING: web: ") && warning.contains("no space left")).then_some(())

@@ -115,6 +115,14 @@ impl World {
         self.history_of(name).current = current;
     }
 
+    /// The user has been told that a bind starts empty, because its node has lost it since a `down`.
+    pub(super) fn start_afresh(&mut self, name: &str, node: NodeId) {
+        let found = self.copy_on(node, name);
+        assert!(found.is_none(), "invariant_only_missing_data_starts_afresh: {name}: {found:?}");
+        self.set_current(name, None);
+        self.count("fresh starts after a down");
+    }
+
     /// Checks a container that has just started, and has added `write` to its node's copy.
     pub(super) fn check_write(&mut self, machine: usize, id: TaskId, name: &str, write: DataWrite) {
         let it = &self.machines[machine];

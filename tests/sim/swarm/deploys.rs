@@ -39,8 +39,14 @@ impl World {
             return Err(Refused);
         }
         assert!(plan.copies.is_empty(), "invariant_a_deploy_overwrites_no_data: {plan:?}");
+        let warnings = || plan.services.iter().flat_map(|service| &service.warnings);
         for claim in plan.claims {
             let (path, service, node) = (claim.path, claim.service, claim.node_id.parse().ok());
+            let announcement = format!("{path} no longer exists");
+            if let Some(node) = node.filter(|_| warnings().any(|it| it.starts_with(&announcement)))
+            {
+                self.start_afresh(&path, node);
+            }
             self.script.push_back(Command::ClaimData(ClaimCommand::Bind { path, service, node }));
         }
         for (mut spec, planned) in specs.into_iter().zip(plan.services) {
