@@ -75,7 +75,7 @@ const CLI_LAYERS: &[&str] = &[
     "json",
     "error",
     "message",
-    "board",
+    "live_view",
     "text",
     "defaults",
 ];

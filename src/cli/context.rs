@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
-use super::board::{self, Mark};
 use super::client::Client;
 use super::error::{CliError, error_line, written};
+use super::live_view::{self, Mark};
 use super::message::with_own_names;
 use crate::base::escape;
 
@@ -62,7 +62,7 @@ pub struct Context {
     pub(crate) progress: Destination,
     /// Whether the output is a terminal.
     pub is_terminal: bool,
-    /// The rows of the board that show the progress of a pull.
+    /// The rows of the live view that show the progress of a pull.
     pub(crate) pull_rows: Vec<String>,
 }
 
@@ -91,34 +91,34 @@ impl Context {
     }
 
     pub(crate) fn redirected(&self, destination: Destination) -> Self {
-        let is_terminal = destination == Destination::Stderr && board::is_live();
+        let is_terminal = destination == Destination::Stderr && live_view::is_live();
         let context = Self::with_client(self.client.clone());
         Self { destination, progress: destination, is_terminal, ..context }
     }
 
-    /// A context for a pull. With a board, the pull shows only in the rows of these services.
+    /// A context for a pull. With a live view, the pull shows only in the rows of these services.
     pub(crate) fn for_pull(&self, rows: Vec<String>) -> Self {
         rows.iter().for_each(|name| self.show(name, Mark::Working, "Pulling"));
-        match self.has_board() {
+        match self.has_live_view() {
             true => Self { pull_rows: rows, ..self.redirected(Destination::Nowhere) },
             false => self.for_progress(),
         }
     }
 
-    pub(crate) fn has_board(&self) -> bool {
-        self.destination == Destination::Stderr && board::is_open()
+    pub(crate) fn has_live_view(&self) -> bool {
+        self.destination == Destination::Stderr && live_view::is_open()
     }
 
-    /// Shows the state of a service, if this context has a board.
+    /// Shows the state of a service, if this context has a live view.
     pub(crate) fn show(&self, name: &str, mark: Mark, state: &str) {
-        if self.has_board() {
-            board::set(name, mark, state);
+        if self.has_live_view() {
+            live_view::set(name, mark, state);
         }
     }
 
-    /// Writes a line of progress that a board makes needless.
+    /// Writes a line of progress that a live view makes needless.
     pub(crate) fn print_step(&mut self, text: &str) -> Result<(), CliError> {
-        if self.has_board() { Ok(()) } else { self.print(&format!("{text}\n")) }
+        if self.has_live_view() { Ok(()) } else { self.print(&format!("{text}\n")) }
     }
 
     /// Writes text to standard output.
@@ -129,7 +129,11 @@ impl Context {
     /// Writes a line to standard output.
     pub(crate) fn print_line(&mut self, text: &str) -> Result<(), CliError> {
         let line = format!("{text}\n");
-        self.print(&if self.is_terminal && board::is_open() { with_own_names(&line) } else { line })
+        self.print(&if self.is_terminal && live_view::is_open() {
+            with_own_names(&line)
+        } else {
+            line
+        })
     }
 
     /// Writes bytes to standard output unchanged: container output, or cursor movements.
@@ -139,10 +143,10 @@ impl Context {
             Destination::Stderr => &mut io::stderr(),
             Destination::Nowhere => return Ok(()),
         };
-        if !board::is_open() {
+        if !live_view::is_open() {
             return written(out.write_all(bytes));
         }
-        written(board::above(bytes, &mut || out.write_all(bytes).and_then(|()| out.flush())))
+        written(live_view::above(bytes, &mut || out.write_all(bytes).and_then(|()| out.flush())))
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), CliError> {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
-use super::{board, message};
+use super::{live_view, message};
 use crate::base::escape;
 use crate::model::error_code::{CodedError, ErrorCode, NO_LEADER_ADVICE};
 
@@ -179,7 +179,7 @@ pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
 /// Writes a line to standard error.
 pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
     let line = format!("{}\n", escape::multi_line(&message::with_own_names(text)));
-    written(board::above(line.as_bytes(), &mut || io::stderr().write_all(line.as_bytes())))
+    written(live_view::above(line.as_bytes(), &mut || io::stderr().write_all(line.as_bytes())))
 }
 
 /// Writes an error to standard error, with its remedy below its cause.

@@ -5,7 +5,6 @@
 
 pub mod args;
 mod attach;
-mod board;
 pub mod client;
 pub mod commands;
 pub mod context;
@@ -19,6 +18,7 @@ mod hooks;
 mod images;
 pub(crate) mod input;
 mod json;
+mod live_view;
 mod local_only;
 pub mod manual;
 mod message;

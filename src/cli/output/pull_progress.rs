@@ -8,10 +8,10 @@ use std::io::{BufRead, BufReader, Read};
 use crate::base::collections::BTreeMap;
 use crate::base::escape;
 use crate::base::units::human_size;
-use crate::cli::board::{self, Mark};
 use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;
+use crate::cli::live_view::{self, Mark};
 use crate::cli::output::task_pull;
 use crate::cli::text::ellipsis;
 use crate::model::engine::stream::ProgressMessage;
@@ -60,7 +60,7 @@ pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<
     }
 }
 
-/// Adds a message to the sum of the layers, and shows that on the board.
+/// Adds a message to the sum of the layers, and shows that on the live view.
 fn show_in_rows(
     ctx: &mut Context,
     layers: &mut BTreeMap<String, PullStatus>,
@@ -81,7 +81,7 @@ fn show_in_rows(
         Some(sum) => (Mark::Working, task_pull::state(&sum)),
         None => return Ok(()),
     };
-    ctx.pull_rows.iter().for_each(|name| board::advance(name, mark, &state));
+    ctx.pull_rows.iter().for_each(|name| live_view::advance(name, mark, &state));
     Ok(())
 }
 

@@ -31,7 +31,7 @@ pub(crate) fn sum<'a>(pulls: impl Iterator<Item = &'a PullStatus> + Clone) -> Op
     Some(sum)
 }
 
-/// The state of a row on the board.
+/// The state of a row on the live view.
 pub(crate) fn state(pull: &PullStatus) -> String {
     format!("Pulling {}", format(pull, true))
 }

@@ -115,7 +115,7 @@ impl World {
         self.history_of(name).current = current;
     }
 
-    /// The user has been told that a bind starts empty, because its node has lost it since a `down`.
+    /// Accepts any copy of a bind that a deploy after `down` creates empty, with a warning.
     pub(super) fn start_afresh(&mut self, name: &str, node: NodeId) {
         let found = self.copy_on(node, name);
         assert!(found.is_none(), "invariant_only_missing_data_starts_afresh: {name}: {found:?}");

@@ -9,7 +9,6 @@ use super::logs;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::cli::args::compose::Up;
 use crate::cli::attach::signals::{self, INTERRUPTED};
-use crate::cli::board::{self, Mark};
 use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::deploy::apply::replacement;
@@ -22,6 +21,7 @@ use crate::cli::deploy::wait::replicas;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::deploy::{cluster, deploy_observed};
 use crate::cli::error::{CliError, exit_with, plain, report};
+use crate::cli::live_view::{self, Mark};
 use crate::cli::output::age::parse_micros;
 use crate::cli::output::task_pull;
 use crate::cli::tasks::{ObservedTask, explain};
@@ -358,8 +358,8 @@ fn advance_rows(state: &State, project: &str) {
         };
         let name = row_name(&spec.name, project);
         match task_pull::combined(tasks().map(|it| &**it)) {
-            _ if has_started => board::advance(name, Mark::Done, "Started"),
-            Some(pull) => board::advance(name, Mark::Working, &task_pull::state(&pull)),
+            _ if has_started => live_view::advance(name, Mark::Done, "Started"),
+            Some(pull) => live_view::advance(name, Mark::Working, &task_pull::state(&pull)),
             None => {}
         }
     }

@@ -25,12 +25,12 @@ mod up;
 mod update;
 
 use crate::cli::args::compose::{Compose, ComposeCommand, Up, Update};
-use crate::cli::board::{self, Style};
 use crate::cli::context::{Context, Destination};
 use crate::cli::deploy::apply::stop;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::error::{CliError, plain};
+use crate::cli::live_view::{self, Style};
 use crate::cli::parse::value;
 
 /// Runs a `compose` command.
@@ -57,7 +57,7 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
     let ansi = args.ansi.unwrap_or_else(|| variable("COMPOSE_ANSI"));
     let mut style = style(&progress, &ansi, &variable);
     style.has_colour &= !matches!(args.command, ComposeCommand::Up(Up { no_color: true, .. }));
-    board::set_style(style);
+    live_view::set_style(style);
     ctx.progress = progress_destination(&progress, &variable);
     let command = match args.command {
         command if !args.dry_run => command,
@@ -71,13 +71,13 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
     if ctx.client.has_local_view() {
         return dispatch_locally(command, files, ctx);
     }
-    if has_board(&command) && ctx.progress == Destination::Stderr {
-        return board::open_for(|| dispatch(command, files, ctx));
+    if has_live_view(&command) && ctx.progress == Destination::Stderr {
+        return live_view::open_for(|| dispatch(command, files, ctx));
     }
     dispatch(command, files, ctx)
 }
 
-const fn has_board(command: &ComposeCommand) -> bool {
+const fn has_live_view(command: &ComposeCommand) -> bool {
     use ComposeCommand as C;
     match command {
         C::Up(Up { dry_run, .. }) | C::Update(Update { dry_run, .. }) => !*dry_run,

@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use crate::base::collections::BTreeMap;
 use crate::cli::args::compose::Pull;
 use crate::cli::args::image::Pull as ImagePull;
-use crate::cli::board::{self, Mark};
 use crate::cli::client::encode;
 use crate::cli::context::{Context, Destination};
 use crate::cli::credentials::registry_auth;
@@ -15,6 +14,7 @@ use crate::cli::deploy::plan::variants::manifest_for;
 use crate::cli::deploy::select::load_project;
 use crate::cli::error::{self, CliError};
 use crate::cli::images::{self, Stored};
+use crate::cli::live_view::{self, Mark};
 use crate::compose::load::Need;
 use crate::compose::node::Node;
 use crate::compose::stack::ResolveImage;
@@ -54,7 +54,7 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
         let result = pull(name, platform, args.quiet, &mut ctx.for_pull(keys.clone()));
         let (mark, state) =
             if result.is_ok() { (Mark::Done, "Pulled") } else { (Mark::Failed, "Failed") };
-        keys.iter().for_each(|key| board::advance(key, mark, state));
+        keys.iter().for_each(|key| live_view::advance(key, mark, state));
         if let Err(error) = result {
             error::print(&format!("{name}: {error}"))?;
             has_failed |= !services()

@@ -1,7 +1,6 @@
-//! Shows the progress of a rollout: on the board, in lines that a terminal redraws, or in plain lines.
+//! Shows the progress of a rollout: on the live view, in lines that a terminal redraws, or in plain lines.
 
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::board::{self, Mark};
 use crate::cli::context::{Context, columns};
 use crate::cli::deploy::options::{DeployOptions, Goal};
 use crate::cli::deploy::plan::Plan;
@@ -9,6 +8,7 @@ use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::deploy::spec::row_name;
 use crate::cli::deploy::wait::progress::Progress;
 use crate::cli::error::CliError;
+use crate::cli::live_view::{self, Mark};
 use crate::cli::output::screen::Screen;
 use crate::cli::output::task_pull;
 use crate::cli::text::ellipsis;
@@ -105,7 +105,7 @@ impl<'a> Display<'a> {
         if self.options.goal == Goal::Written {
             return Ok(());
         }
-        if ctx.has_board() {
+        if ctx.has_live_view() {
             for service in &self.plan.services {
                 all.get(service.name()).inspect(|progress| self.advance_row(service, progress));
             }
@@ -136,22 +136,22 @@ impl<'a> Display<'a> {
         let (name, (working, done)) = (self.row(service.name()), verbs(service));
         let pull = progress.pull.as_ref().filter(|_| !self.options.quiet);
         let state = match (&progress.failure, pull, &progress.obstacle) {
-            (Some(_), ..) => return board::set(name, Mark::Failed, "Failed"),
+            (Some(_), ..) => return live_view::set(name, Mark::Failed, "Failed"),
             _ if progress.converged && progress.is_unhealthy => {
-                return board::set(name, Mark::Failed, "Unhealthy");
+                return live_view::set(name, Mark::Failed, "Unhealthy");
             }
             _ if progress.converged => {
                 let state = progress.outcome().unwrap_or(match self.options.goal {
                     Goal::Healthy => "Healthy",
                     _ => done,
                 });
-                return board::set(name, Mark::Done, state);
+                return live_view::set(name, Mark::Done, state);
             }
             (_, Some(pull), _) => task_pull::state(pull),
             (.., Some(obstacle)) => format!("Retrying: {obstacle}"),
             _ if progress.satisfies(Condition::Started) => progress.awaited().to_owned(),
             _ => working.to_owned(),
         };
-        board::set(name, Mark::Working, &state);
+        live_view::set(name, Mark::Working, &state);
     }
 }

@@ -5,11 +5,11 @@
 
 use crate::cli::args::exec::Exec;
 use crate::cli::attach::exec;
-use crate::cli::board;
 use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;
+use crate::cli::live_view;
 use crate::cli::tasks::ObservedTask;
 use crate::model::engine::exec::ExecCreate;
 use crate::model::engine::service::ServiceSpec;
@@ -35,7 +35,7 @@ pub(crate) fn run(
                 workdir: Some(hook.working_dir),
                 ..Exec::default()
             };
-            board::hidden(|| exec::run(&request, ctx)).map_err(|error| {
+            live_view::hidden(|| exec::run(&request, ctx)).map_err(|error| {
                 let key = label.trim_start_matches("skep.");
                 plain(format!("a {key} hook of service {} has failed: {error}", spec.name))
             })?;

@@ -19,10 +19,10 @@ use super::plan::{Plan, kill_switch_note};
 use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;
 use crate::base::collections::BTreeMap;
-use crate::cli::board::Mark;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::cli::images::move_tags;
+use crate::cli::live_view::Mark;
 use crate::compose::stack::Defaults;
 use crate::model::engine::Created;
 

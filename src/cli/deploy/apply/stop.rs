@@ -1,7 +1,6 @@
 //! Stops or removes services, each after its dependents.
 
 use super::hooks;
-use crate::cli::board::Mark;
 use crate::cli::client::{Client, Payload, services};
 use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
@@ -9,6 +8,7 @@ use crate::cli::deploy::removal::Removal;
 use crate::cli::deploy::spec::{dependencies, row_name};
 use crate::cli::deploy::wait::wait_until_stopped;
 use crate::cli::error::CliError;
+use crate::cli::live_view::Mark;
 use crate::model::engine::service::Service;
 
 /// The services, and the containers of each, that a timeout stops at once. The others wait.

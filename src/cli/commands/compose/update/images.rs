@@ -2,7 +2,6 @@
 
 use super::change::Change;
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::board::{self, Mark};
 use crate::cli::client::{Client, nodes};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
@@ -11,6 +10,7 @@ use crate::cli::deploy::spec::{container, image_of};
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
 use crate::cli::images::{Lookup, copy_pin, inspect, pin, pull_pinned};
+use crate::cli::live_view::{self, Mark};
 use crate::cli::parse::value;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
@@ -111,7 +111,7 @@ pub(super) fn pull(
                 plain(format!("cannot pull {image}, so nothing was updated: {error}"))
             })?;
         }
-        board::set(key, Mark::Working, "Pulled");
+        live_view::set(key, Mark::Working, "Pulled");
     }
     Ok(())
 }

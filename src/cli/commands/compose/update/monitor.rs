@@ -9,7 +9,6 @@ use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::{INTERRUPTED, ignore_hangup, on_interrupt};
-use crate::cli::board::{self, Mark};
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, Destination};
@@ -22,6 +21,7 @@ use crate::cli::deploy::wait::progress::Progress;
 use crate::cli::deploy::wait::snapshot::{Snapshot, is_periodic};
 use crate::cli::error::{CliError, error_line, plain, report};
 use crate::cli::images::{NODE_TIMEOUT_SECS, inspect};
+use crate::cli::live_view::{self, Mark};
 use crate::cli::output::log_stream::copy_frames;
 use crate::cli::tasks::{self, ObservedTask, describe};
 use crate::compose::stack::Condition;
@@ -213,17 +213,17 @@ impl Watched {
             (false, false) => "Restarted",
         };
         match ready_secs {
-            _ if has_failed => board::set(name, Mark::Failed, "Failed"),
-            Some(secs) if secs >= period_secs => board::advance(name, Mark::Done, done),
+            _ if has_failed => live_view::set(name, Mark::Failed, "Failed"),
+            Some(secs) if secs >= period_secs => live_view::advance(name, Mark::Done, done),
             Some(secs) => {
-                board::advance(
+                live_view::advance(
                     name,
                     Mark::Working,
                     &format!("Watching, {} s left", period_secs - secs),
                 );
             }
             None if self.progress.satisfies(Condition::Started) => {
-                board::advance(name, Mark::Working, self.progress.awaited());
+                live_view::advance(name, Mark::Working, self.progress.awaited());
             }
             None => {}
         }

@@ -5,7 +5,6 @@ use super::images::{self, Lookups};
 use super::{data, is_unfinished};
 use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Update;
-use crate::cli::board::{self, Mark};
 use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
@@ -20,6 +19,7 @@ use crate::cli::deploy::spec::{dependencies, image_of, key_of};
 use crate::cli::deploy::wait::is_idle;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
+use crate::cli::live_view::{self, Mark};
 use crate::cli::tasks::ObservedTask;
 use crate::compose::project::closure;
 use crate::model::engine::node::Node;
@@ -162,10 +162,10 @@ impl Planner<'_> {
         self.data.extend(change.data.iter().cloned());
         let name = &service.spec.name;
         let key = key_of(&service.spec);
-        board::set(key, Mark::Working, "Looking up");
+        live_view::set(key, Mark::Working, "Looking up");
         let obstacle = match self.candidate(service, ctx)? {
             Candidate::Unchanged => {
-                board::set(key, Mark::Done, "Up to date");
+                live_view::set(key, Mark::Done, "Up to date");
                 return Ok(());
             }
             Candidate::Held(reason) => reason,
@@ -174,13 +174,13 @@ impl Planner<'_> {
                 None => {
                     check_volumes(&ctx.client, &service.spec, &new)?;
                     (change.new, change.manifests) = (*new, manifests);
-                    board::set(key, Mark::Working, "Outdated");
+                    live_view::set(key, Mark::Working, "Outdated");
                     return Ok(());
                 }
             },
         };
         ctx.print_error(&format!("Skipping service {name}: {obstacle}"))?;
-        board::set(key, Mark::Failed, "Skipped");
+        live_view::set(key, Mark::Failed, "Skipped");
         self.blocking_jobs.extend(self.has_exited(service).then(|| (name.clone(), obstacle)));
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The live lines of a `compose` command on a terminal: one for each service, with its state and time.
 //!
-//! The process has one board, on standard error. All other output passes through [`above`], which
+//! The process has one live view, on standard error. All other output passes through [`above`], which
 //! keeps it from mixing with the lines.
 
 use std::io::{self, IsTerminal, Write};
@@ -21,7 +21,7 @@ const DEFAULT_SIZE: (usize, usize) = (24, 80);
 /// The times stay aligned while no state is longer than this.
 const STATE_CHARS_MIN: usize = 10;
 
-static BOARD: Mutex<Board> = Mutex::new(Board::new());
+static VIEW: Mutex<LiveView> = Mutex::new(LiveView::new());
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
@@ -46,7 +46,7 @@ struct Row {
     elapsed: Duration,
 }
 
-struct Board {
+struct LiveView {
     style: Style,
     is_open: bool,
     rows: Vec<Row>,
@@ -56,7 +56,7 @@ struct Board {
     is_covered: bool,
 }
 
-impl Board {
+impl LiveView {
     const fn new() -> Self {
         let style = Style { is_live: None, has_colour: true };
         Self { style, is_open: false, rows: Vec::new(), drawn: 0, is_covered: false }
@@ -141,61 +141,61 @@ fn render(rows: &[Row], height: usize, width: usize, has_colour: bool, spins: bo
 }
 
 pub(crate) fn set_style(style: Style) {
-    BOARD.lock().style = style;
+    VIEW.lock().style = style;
 }
 
 /// Whether progress on standard error may move the cursor.
 pub(crate) fn is_live() -> bool {
-    BOARD.lock().style.is_live.unwrap_or_else(|| io::stderr().is_terminal())
+    VIEW.lock().style.is_live.unwrap_or_else(|| io::stderr().is_terminal())
 }
 
 pub(crate) fn is_open() -> bool {
-    BOARD.lock().is_open
+    VIEW.lock().is_open
 }
 
-/// Runs `work` with an open board, if progress may move the cursor.
+/// Runs `work` with an open live view, if progress may move the cursor.
 pub(crate) fn open_for<T>(work: impl FnOnce() -> T) -> T {
     let animate = || {
         // The command's own threads wait for the signals.
         SigSet::all().thread_block().unwrap_or_default();
         loop {
             std::thread::sleep(FRAME_INTERVAL);
-            let mut board = BOARD.lock();
-            if !board.is_covered && !board.rows.is_empty() {
-                board.draw();
+            let mut view = VIEW.lock();
+            if !view.is_covered && !view.rows.is_empty() {
+                view.draw();
             }
         }
     };
     let is_open = is_live() && std::thread::Builder::new().spawn(animate).is_ok();
-    BOARD.lock().is_open = is_open;
+    VIEW.lock().is_open = is_open;
     let result = work();
-    let mut board = BOARD.lock();
-    board.settle();
-    board.is_open = false;
+    let mut view = VIEW.lock();
+    view.settle();
+    view.is_open = false;
     result
 }
 
 /// Changes or adds the row of a service. Its time counts while it is working.
 pub(crate) fn set(name: &str, mark: Mark, state: &str) {
-    let (mut board, name) = (BOARD.lock(), escape::single_line(name).into_owned());
+    let (mut view, name) = (VIEW.lock(), escape::single_line(name).into_owned());
     let state = escape::single_line(state).into_owned();
     let mut new = Row { name, mark, state, started: Instant::now(), elapsed: Duration::ZERO };
-    match board.rows.iter().position(|row| row.name == new.name) {
+    match view.rows.iter().position(|row| row.name == new.name) {
         Some(at) => {
-            let old = &board.rows[at];
+            let old = &view.rows[at];
             new.started = old.started;
             new.elapsed =
                 if old.mark == Mark::Working { old.started.elapsed() } else { old.elapsed };
-            board.rows[at] = new;
+            view.rows[at] = new;
         }
-        None if board.is_open => board.rows.push(new),
+        None if view.is_open => view.rows.push(new),
         None => {}
     }
 }
 
 /// As [`set`], but only for a row that is working.
 pub(crate) fn advance(name: &str, mark: Mark, state: &str) {
-    let is_working = BOARD.lock().rows.iter().any(|it| it.name == name && it.mark == Mark::Working);
+    let is_working = VIEW.lock().rows.iter().any(|it| it.name == name && it.mark == Mark::Working);
     if is_working {
         set(name, mark, state);
     }
@@ -203,30 +203,30 @@ pub(crate) fn advance(name: &str, mark: Mark, state: &str) {
 
 /// Lets `write` print `bytes` and flush them.
 pub(crate) fn above(bytes: &[u8], write: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-    let mut board = BOARD.lock();
-    if !board.is_open {
-        drop(board);
+    let mut view = VIEW.lock();
+    if !view.is_open {
+        drop(view);
         return write();
     }
-    board.make_way();
-    board.is_covered = bytes.last().map_or(board.is_covered, |last| *last != b'\n');
+    view.make_way();
+    view.is_covered = bytes.last().map_or(view.is_covered, |last| *last != b'\n');
     write()
 }
 
 /// Leaves the terminal to `work`, which may write to it directly.
 pub(crate) fn hidden<T>(work: impl FnOnce() -> T) -> T {
     let rows = {
-        let mut board = BOARD.lock();
-        board.make_way();
-        std::mem::take(&mut board.rows)
+        let mut view = VIEW.lock();
+        view.make_way();
+        std::mem::take(&mut view.rows)
     };
     let result = work();
-    let mut board = BOARD.lock();
-    if board.is_open {
+    let mut view = VIEW.lock();
+    if view.is_open {
         // A line of spaces wraps only if `work` has not ended its last line.
         write!(io::stderr(), "{:1$}\r", "", size().1).unwrap_or_default();
     }
-    board.rows.extend(rows);
+    view.rows.extend(rows);
     result
 }
 
