@@ -31,7 +31,7 @@ pub(crate) fn key_of(spec: &ServiceSpec) -> &str {
     label.or_else(unprefixed).unwrap_or(&spec.name)
 }
 
-/// The name of a service's row on the live view. Unlike [`key_of`], it tells one-off tasks apart.
+/// The service's name without its project, for the live view. Each one-off task has its own name.
 pub(crate) fn row_name<'a>(name: &'a str, project: &str) -> &'a str {
     name.strip_prefix(project).and_then(|it| it.strip_prefix('_')).unwrap_or(name)
 }
