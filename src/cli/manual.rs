@@ -19,48 +19,42 @@ impl Page {
     }
 }
 
-macro_rules! page {
-    ($topic:literal) => {
-        Page { topic: $topic, source: embed!("manual/", $topic, ".md") }
+/// The pages of one directory in `src/docs/`.
+pub(crate) struct Section {
+    /// The heading in `skep --help`.
+    pub(crate) heading: &'static str,
+    pub(crate) pages: &'static [Page],
+}
+
+macro_rules! pages {
+    ($directory:literal: $($topic:literal),+ $(,)?) => {
+        [$(Page { topic: $topic, source: embed!("manual/", $directory, "/", $topic, ".md") }),+]
     };
 }
 
-/// All pages, in reading order. A topic takes precedence over a command of the same name.
-pub(crate) static PAGES: [Page; 36] = [
-    page!("first-cluster"),
-    page!("two-machines"),
-    page!("https"),
-    page!("dead-node"),
-    page!("offsite-backup"),
-    page!("unattended"),
-    page!("remote-deploy"),
-    page!("web-managers"),
-    page!("install"),
-    page!("upgrading"),
-    page!("clusters"),
-    page!("backup"),
-    page!("services"),
-    page!("images"),
-    page!("containers"),
-    page!("compose"),
-    page!("from-compose"),
-    page!("compose-files"),
-    page!("updates"),
-    page!("projects"),
-    page!("stacks"),
-    page!("sidecars"),
-    page!("schedules"),
-    page!("secrets"),
-    page!("storage"),
-    page!("standby"),
-    page!("networking"),
-    page!("nat"),
-    page!("monitoring"),
-    page!("dashboard"),
-    page!("api-access"),
-    page!("security"),
-    page!("troubleshooting"),
-    page!("docker"),
-    page!("benchmarks"),
-    page!("contributing"),
+static GUIDES: [Page; 11] = pages!["guides":
+    "concepts", "hardware", "first-cluster", "two-machines", "from-compose", "https", "dead-node",
+    "offsite-backup", "unattended", "remote-deploy", "web-managers",
 ];
+
+static REFERENCE: [Page; 27] = pages!["reference":
+    "recovery", "compose", "compose-keys", "compose-files", "projects", "updates", "stacks",
+    "sidecars", "schedules", "secrets", "storage", "standby", "services", "containers", "images",
+    "networking", "nat", "clusters", "backup", "install", "upgrading", "monitoring", "dashboard",
+    "api-access", "security", "troubleshooting", "docker",
+];
+
+static CONTRIBUTORS: [Page; 2] = pages!["contributors":
+    "contributing", "benchmarks",
+];
+
+pub(crate) static SECTIONS: [Section; 3] = [
+    Section { heading: "Guide topics", pages: &GUIDES },
+    Section { heading: "Reference topics", pages: &REFERENCE },
+    Section { heading: "Contributor topics", pages: &CONTRIBUTORS },
+];
+
+/// All pages, in reading order. A topic takes precedence over a command of the same name.
+pub(crate) fn pages() -> impl Iterator<Item = &'static Page> + Clone {
+    SECTIONS.iter().flat_map(|section| section.pages)
+}

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::compose::Project;
 use crate::node::Node;
 
-const GUIDE: &str = include_str!("../../src/docs/web-managers.md");
+const GUIDE: &str = include_str!("../../src/docs/guides/web-managers.md");
 
 const STACK: &str = "services:
   web: {image: 'busybox:1', command: sh -c 'echo hi; sleep 999', stop_signal: KILL, volumes: ['./data:/data']}";

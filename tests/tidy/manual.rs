@@ -40,19 +40,31 @@ fn every_page_is_a_help_topic_and_in_the_readme() {
     let tree = real_tree();
     let help = stdout(&["help"]);
     assert_eq!(help, stdout(&["--help"]));
-    let list = help.split_once("\nManual topics:\n").unwrap().1;
-    let listed: BTreeSet<_> =
-        list.lines().map_while(|line| line.split_whitespace().next()).collect();
-    let files: BTreeSet<_> = tree
-        .keys()
-        .filter_map(|path| path.strip_prefix("src/docs/")?.strip_suffix(".md"))
-        .collect();
+    let headings = [("Guide", "guides"), ("Reference", "reference"), ("Contributor", "contributors")];
+    let mut listed = BTreeSet::new();
+    for (heading, directory) in headings {
+        let list = help.split_once(&format!("\n{heading} topics:\n")).unwrap().1;
+        for topic in list.lines().map_while(|line| line.split_whitespace().next()) {
+            let path = format!("src/docs/{directory}/{topic}.md");
+            assert!(stdout(&["help", topic]) == tree[&path], "help {topic} does not print {path}");
+            let row = format!("\n| [{topic}]({path}) ");
+            assert!(tree["README.md"].contains(&row), "the README's table lacks {topic}");
+            listed.insert(path);
+        }
+    }
+    let pages = documents(&tree).map(|(path, _)| path.clone());
+    let files: BTreeSet<_> = pages.filter(|path| path.starts_with("src/docs/")).collect();
     assert_eq!(listed, files, "src/cli/manual.rs must list every page");
-    for topic in files {
-        let path = format!("src/docs/{topic}.md");
-        assert!(stdout(&["help", topic]) == tree[&path], "help {topic} does not print {path}");
-        let row = format!("\n| [{topic}]({path}) ");
-        assert!(tree["README.md"].contains(&row), "the README's table lacks {topic}");
+}
+
+#[test]
+fn released_topics_still_print_a_page() {
+    let released = "api-access backup benchmarks clusters compose compose-files containers \
+        contributing dashboard dead-node docker first-cluster from-compose https images install \
+        monitoring nat networking offsite-backup remote-deploy schedules secrets security services \
+        sidecars stacks standby storage troubleshooting two-machines unattended updates upgrading";
+    for topic in released.split_whitespace() {
+        assert!(stdout(&["help", topic]).starts_with("# "), "help {topic} prints no page");
     }
 }
 
@@ -125,13 +137,16 @@ fn links_resolve() {
     assert!(checked > 20, "found only {checked} links");
 }
 
-/// The arguments of each `skep` command in `sh` blocks, and in code spans that begin with `sudo skep`.
+/// The arguments of each `skep` command in `sh` blocks, after a prompt in `console` blocks, and in
+/// code spans that begin with `sudo skep`.
 fn examples(text: &str) -> Vec<Vec<String>> {
     let text = text.replace("\\\n", " ");
     let blocks = text.split("```").filter_map(|part| part.strip_prefix("sh\n"));
     let spans = prose(&text).flat_map(|part| part.split('`').skip(1).step_by(2));
-    let lines =
-        blocks.flat_map(str::lines).chain(spans.filter(|span| span.starts_with("sudo skep")));
+    let transcripts = text.split("```").filter_map(|part| part.strip_prefix("console\n"));
+    let typed = transcripts.flat_map(str::lines).filter_map(|line| line.strip_prefix("$ "));
+    let spans = spans.filter(|span| span.starts_with("sudo skep"));
+    let lines = blocks.flat_map(str::lines).chain(typed).chain(spans);
     let mut examples = Vec::new();
     for line in lines.filter(|line| line.contains("skep")) {
         let words = words::parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));

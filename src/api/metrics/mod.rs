@@ -2,7 +2,7 @@
 //!
 //! Everything is collected per request from local state. A source that fails or times out is left
 //! out and reported in `skep_collector_success`, so a scrape succeeds in every state of the node.
-//! `docs/monitoring.md` lists the metrics.
+//! `docs/reference/monitoring.md` lists the metrics.
 
 mod cluster;
 pub mod listener;

@@ -168,7 +168,7 @@ pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocatio
 /// `help service create`, or `help TOPIC` at the top level.
 fn resolve_help(command: CommandContext, positionals: &[String]) -> EarlyExit {
     let arg = positionals.first().filter(|_| command.path.is_empty());
-    let page = arg.and_then(|arg| manual::PAGES.iter().find(|page| page.topic == arg));
+    let page = arg.and_then(|arg| manual::pages().find(|page| page.topic == arg));
     match (positionals.iter().try_fold(command, |command, name| descend(command, name)), page) {
         // A topic may have the name of a command, whose own help remains available with `--help`.
         (_, Some(page)) if positionals.len() == 1 => EarlyExit::Topic(page),
@@ -177,7 +177,7 @@ fn resolve_help(command: CommandContext, positionals: &[String]) -> EarlyExit {
             EarlyExit::InvalidUsage(format!("\"skep help {arg}\" accepts no arguments."))
         }
         (Err(EarlyExit::UnknownCommand(top, arg, _)), None) if top.path.is_empty() => {
-            let topics = manual::PAGES.iter().map(|page| page.topic);
+            let topics = manual::pages().map(|page| page.topic);
             let commands = top.info.commands.iter().map(|sub| sub.name);
             let suggestion = nearest::nearest(&arg, topics.chain(commands));
             EarlyExit::UnknownTopic(arg, suggestion)

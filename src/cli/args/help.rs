@@ -4,7 +4,7 @@ use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
 use super::argv::{self, CommandContext, EarlyExit, full_command};
 use super::docker;
-use crate::cli::manual::PAGES;
+use crate::cli::manual;
 use crate::cli::text::capitalize;
 
 /// The top-level commands by task.
@@ -95,10 +95,12 @@ pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
         names.sort_unstable();
         let lines: Vec<_> = names.chunks(9).map(|line| line.join(", ")).collect();
         out += &format!("  {}\n", lines.join(",\n  "));
-        out.push_str("\nManual topics:\n");
-        let name_width = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);
-        for page in &PAGES {
-            out += &format!("  {:name_width$}  {}\n", page.topic, page.title());
+        let name_width = manual::pages().map(|page| page.topic.len()).max().unwrap_or(0);
+        for section in &manual::SECTIONS {
+            out += &format!("\n{}:\n", section.heading);
+            for page in section.pages {
+                out += &format!("  {:name_width$}  {}\n", page.topic, page.title());
+            }
         }
     }
     let options = options(info, columns);

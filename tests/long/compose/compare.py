@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-MANUAL = HERE.parents[2] / "src/docs/compose.md"
+MANUAL = HERE.parents[2] / "src/docs/reference/compose.md"
 HEADING = "\n## Differences from Docker Compose\n"
 
 

@@ -135,7 +135,7 @@ impl Findings {
         }
     }
 
-    /// One line of JSON. `docs/monitoring.md` describes the fields.
+    /// One line of JSON. `docs/reference/monitoring.md` describes the fields.
     pub(super) fn render_json(&self) -> String {
         let to_json = |row: &Row| {
             json!({

@@ -116,7 +116,7 @@ impl<'a> Position<'a> {
         let children = self.command.commands.iter();
         let mut candidates: Vec<_> = children.map(|it| (it.name, it.command.description)).collect();
         if self.path.is_empty() && self.is_help {
-            candidates.extend(manual::PAGES.iter().map(|page| (page.topic, page.title())));
+            candidates.extend(manual::pages().map(|page| (page.topic, page.title())));
         } else if self.path.is_empty() {
             candidates.extend(argv::container_shortcuts().map(|name| (name, "")));
             candidates.push(("help", "Print help for a command or topic"));

@@ -6,7 +6,7 @@ declare -A used_blocks
 
 # Selects the guide that the following calls refer to. Each block becomes a file named by its line.
 open_guide() {
-  page=$top/src/docs/$1.md blocks=$work/blocks/$1
+  page=$top/src/docs/guides/$1.md blocks=$work/blocks/$1
   mkdir -p "$blocks"
   awk -v dir="$blocks" '
     /^[ \t]*(```|~~~)/ { if (file) { close(file); file = "" } else { file = dir "/" NR; printf "" >file }; next }
