@@ -3,12 +3,16 @@
 # Nothing runs before the last line, so a truncated download piped into sh has no effect.
 set -eu
 
+# The release workflow has cross/package.sh write the release's address here.
+download_url=
+
 usage() {
   cat <<'EOF'
-Usage:  install.sh [--binary] [--dry-run] RELEASE [init|join ARG...]
+Usage:  install.sh [--binary] [--dry-run] [RELEASE] [init|join ARG...]
 
 Install or upgrade skep, then run 'skep init' or 'skep join' if given.
 RELEASE is the folder or http(s) URL that holds SHA256SUMS and the release files.
+The script of a published release uses its own URL by default.
 A folder needs only one file for this machine: the .deb, the binary or the .tar.gz.
 
 With apt and the .deb, this installs the package, runc and nftables. Otherwise, or
@@ -211,13 +215,15 @@ main() {
     --dry-run) dry_run=true ;;
     -h | --help) usage && exit ;;
     -*) die "unknown option $1: see install.sh --help" ;;
-    '') usage >&2 && exit 1 ;;
     *) break ;;
     esac
     shift
   done
-  release=${1%/}
-  shift
+  case ${1-init} in
+  init | join) release=$download_url ;;
+  *) release=${1%/} && shift ;;
+  esac
+  [ -n "$release" ] || die "name the folder or URL of the release, as in 'sh install.sh .': see install.sh --help"
   case ${1-init} in
   init | join) ;;
   *) die "expected 'init' or 'join' after RELEASE, found '$1': see install.sh --help" ;;

@@ -3,6 +3,7 @@
 #   usage: cross/package.sh BINARY LICENCES VERSION TARGET FOLDER
 #
 # LICENCES is the output of cross/licences.py. The same inputs and SOURCE_DATE_EPOCH give the same bytes.
+# DOWNLOAD_URL is the address at which FOLDER will be published. install.sh downloads from there by default.
 set -euo pipefail
 [ $# = 5 ] || { echo "usage: cross/package.sh BINARY LICENCES VERSION TARGET FOLDER" >&2 && exit 2; }
 binary=$1 licences=$2 version=$3 target=$4 out=$5
@@ -19,6 +20,10 @@ aarch64) architecture=arm64 ;;
 armv7 | armv6) architecture=armhf ;;
 *) echo "error: unknown target '$target': use x86_64, aarch64, armv7 or armv6" >&2 && exit 2 ;;
 esac
+
+# The address becomes a word of a shell script.
+[[ ${DOWNLOAD_URL:-} =~ ^(https?://[A-Za-z0-9._:/+-]+)?$ ]] ||
+  { echo "error: DOWNLOAD_URL must be an http(s) URL of letters, digits and ._:/+-" >&2 && exit 2; }
 
 build_archive() {
   local root=$work/$name
@@ -67,7 +72,8 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 install -D -m 755 "$binary" "$out/$name"
 # install.sh contains the OpenRC service, because a user may download no archive.
-sed -e "/^@OPENRC_SERVICE@\$/{r $top/cross/skep.openrc" -e 'd;}' "$top/cross/install.sh" >"$out/install.sh"
+sed -e "/^@OPENRC_SERVICE@\$/{r $top/cross/skep.openrc" -e 'd;}' -e "s|^download_url=\$|&${DOWNLOAD_URL:-}|" \
+  "$top/cross/install.sh" >"$out/install.sh"
 chmod 755 "$out/install.sh"
 build_archive
 build_deb

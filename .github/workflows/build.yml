@@ -34,6 +34,9 @@ jobs:
             exit 1
           fi
       - name: Build all targets, and run the ARM binaries under emulation
+        env:
+          # install.sh downloads from here. Only a tag has a release.
+          DOWNLOAD_URL: ${{ github.ref_type == 'tag' && format('{0}/{1}/releases/download/{2}', github.server_url, github.repository, github.ref_name) || '' }}
         run: tests/release.sh
       - name: Show the compilers
         run: tail -n +1 dist/*.buildinfo | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"

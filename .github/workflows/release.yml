@@ -34,6 +34,28 @@ jobs:
         if: ${{ !github.event.repository.private }}
         with:
           subject-path: dist/*
+      - name: Write the installation commands for the release page
+        run: |
+          url=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME
+          grep -qxF "download_url=$url" dist/install.sh
+          cat >notes.md <<NOTES
+          ## Install
+
+          On the first machine:
+
+          \`\`\`sh
+          curl -fsSL $url/install.sh | sudo sh -s -- init
+          \`\`\`
+
+          On each other machine, with the token and address that \`sudo skep join-token manager\` prints:
+
+          \`\`\`sh
+          curl -fsSL $url/install.sh | sudo sh -s -- join --token TOKEN ADDRESS
+          \`\`\`
+
+          Without \`init\` or \`join\`, the script only installs or upgrades skep.
+
+          NOTES
       # The release already exists if the tag was created on GitHub's release page.
       - name: Attach the files to the release
         env:
@@ -41,8 +63,12 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           PRERELEASE: ${{ contains(github.ref_name, '-') }}
         run: |
-          if gh release view "$GITHUB_REF_NAME" >/dev/null 2>&1; then
+          if gh release view "$GITHUB_REF_NAME" --json body --jq .body >body.md 2>/dev/null; then
             gh release upload --clobber "$GITHUB_REF_NAME" dist/*
+            if ! grep -qF "/$GITHUB_REF_NAME/install.sh" body.md; then
+              cat notes.md body.md | gh release edit "$GITHUB_REF_NAME" --notes-file -
+            fi
           else
-            gh release create --verify-tag --generate-notes --prerelease="$PRERELEASE" "$GITHUB_REF_NAME" dist/*
+            gh release create --verify-tag --notes-file notes.md --generate-notes --prerelease="$PRERELEASE" \
+              "$GITHUB_REF_NAME" dist/*
           fi

@@ -197,12 +197,15 @@ EOF
   fails_with 'checksum mismatch' sh v1/install.sh --binary $url/all
   fails_with 'cannot fetch' sh v1/install.sh $url/missing
   fails_with "expected 'init' or 'join'" sh v1/install.sh v1 --token x
+  fails_with 'name the folder or URL' sh v2/install.sh init
+  prints 'Verified skep-1.0.0' sh v1/install.sh --dry-run
+  prints 'Verified skep-2.0.0' sh v1/install.sh --dry-run $url/v2
   fails_with 'needs root' setpriv --reuid 65534 sh -s v1 <v1/install.sh
   assert_removed
 
   start_manager $manager
   token=$(./manager $manager join-token --quiet worker)
-  curl -fsS $url/v1/install.sh | prints 'as /usr/local/bin/skep' sh -s -- --binary $url/v1 join --token "$token" 192.0.2.1:2377
+  curl -fsS $url/v1/install.sh | prints 'as /usr/local/bin/skep' sh -s -- --binary join --token "$token" 192.0.2.1:2377
   create_web $manager
   assert_completions /usr/local
   prints 'as /usr/local/bin/skep' sh v2/install.sh v2

@@ -18,7 +18,7 @@ build_releases() {
   [ ! -d "$files/v1" ] || return 0
   [ -n "${SKEP:-}" ] || cargo build --quiet
   strip -o "$work/skep" "${SKEP:-$(built_skep debug)}"
-  package "$work/skep" 1.0.0 "$files/v1"
+  DOWNLOAD_URL=http://127.0.0.1:8000/v1 package "$work/skep" 1.0.0 "$files/v1"
   echo >>"$work/skep"
   package "$work/skep" 2.0.0 "$files/v2"
   package /bin/false 3.0.0 "$files/broken"
@@ -27,6 +27,7 @@ build_releases() {
   package "$work/unstartable" 4.0.0 "$files/unstartable"
   (umask 077 && sleep 1 && package /bin/false 3.0.0 "$work/again")
   diff -r "$files/broken" "$work/again" || die "packaging is not reproducible"
+  ! DOWNLOAD_URL='https://a/;b' package /bin/false 3.0.0 "$work/again" 2>/dev/null || die "a URL with a command was accepted"
   for target in x86_64 aarch64 armv7 armv6; do cross/package.sh /bin/false LICENSE 1.0.0 "$target" "$files/all"; done
 }
 
