@@ -32,6 +32,7 @@ use crate::model::engine::project_backup::Manifest;
 use crate::model::image::reference::Reference;
 use crate::model::network::Subnet;
 use crate::model::node::Node;
+use crate::model::project_record::ProjectRecord;
 use crate::model::protocol::{arp, control, peer, relay, tunnel};
 use crate::model::security::join_token::JoinToken;
 use crate::model::service::Schedule;
@@ -50,6 +51,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("http", crate::api::front::fuzz::http),
     ("json", json),
     ("manifest", manifest),
+    ("message", crate::cli::fuzz_message),
     ("rpc", rpc),
     ("tar", tar),
     ("template", templates),
@@ -161,6 +163,7 @@ fn rpc(bytes: &[u8]) {
         raft::codec::decode_message(bytes).is_ok(),
         codec::decode_entry(bytes).is_ok(),
         LocalState::decode(bytes).is_ok(),
+        ProjectRecord::decode(bytes).is_ok(),
         control::Message::decode(bytes).is_ok(),
     ]);
 }

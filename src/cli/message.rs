@@ -132,6 +132,22 @@ fn split_remedy(line: &str, command_line: &dyn Fn(&str) -> String) -> Option<Str
     })
 }
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzz {
+    use super::*;
+
+    /// A message contains the user's names and paths. Its layout may change only the punctuation.
+    pub(crate) fn message(bytes: &[u8]) {
+        let Ok(text) = str::from_utf8(bytes) else { return };
+        let letters = |text: &str| text.to_uppercase().replace(|c: char| !c.is_alphanumeric(), "");
+        if let Some(laid_out) = split_remedy(text, &str::to_owned) {
+            assert_eq!(letters(&laid_out), letters(text));
+        }
+        let keys = [("shop_db".to_owned(), "shop_db".to_owned())].into();
+        assert_eq!(Names { keys, directory: Some("./".to_owned()) }.apply(text), text);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
