@@ -31,6 +31,7 @@ deploy_shop() {
   run_block pi@pi1 'mkdir ~/shop'
   save_block pi@pi1 shop/compose.yaml 'image: postgres'
   run_block pi@pi1 'compose up'
+  run_block pi@pi1 'compose move'
 }
 
 # Prints the nodes that run a service, without duplicates.   usage: nodes_of MANAGER SERVICE
@@ -65,35 +66,31 @@ memory_limit() {
 }
 
 test_first_cluster() {
-  local victim survivor
   form_cluster
   expect "the kernel's command line is one line" 'console=tty1 rootwait cgroup_enable=memory' \
     as pi@pi1 'cat /boot/firmware/cmdline.txt'
   expect "all nodes are managers" 3 count_managers pi1
 
   run_block pi@pi1 'service create'
-  printed 'Hello from'
+  run_block pi@pi1 'service ls'
   expect "the constraint keeps the replicas off pi1" 'pi2 pi3' nodes_of pi1 hello
   expect "the kernel has the memory limit" $((32 << 20)) memory_limit pi1 hello
 
   deploy_shop
-  victim=$(nodes_of pi1 shop_db)
-  survivor=$(other_node "$victim")
-  printed "shop_data +$victim "
-  expect "the database has the row" honey orders pi1
+  expect "the database has moved" pi2 nodes_of pi1 shop_db
+  eventually "the database has the row" honey orders pi1
 
-  power_off "$victim"
-  eventually "the unplugged node is down" Down status_of "$survivor" "$victim"
-  eventually "hello has all replicas again" 4/4 replicas_of "$survivor" hello
-  eventually "shop_web has all replicas again" 2/2 replicas_of "$survivor" shop_web
-  eventually "the site responds" 'Welcome to nginx!' fetch "http://${addresses[$survivor]}:8000/"
-  run_block "pi@$survivor" 'service ps --no-trunc'
-  printed "is on $victim, which is down"
-  expect "the database waits" 0/1 replicas_of "$survivor" shop_db
+  power_off pi2
+  eventually "the unplugged node is down" Down status_of pi1 pi2
+  eventually "hello has all replicas again" 4/4 replicas_of pi1 hello
+  eventually "shop_web has all replicas again" 2/2 replicas_of pi1 shop_web
+  eventually "the site responds" 'Welcome to nginx!' fetch "http://${addresses[pi1]}:8000/"
+  run_block pi@pi1 'compose ps'
+  expect "the database waits" 0/1 replicas_of pi1 shop_db
 
-  power_on "$victim"
-  start_daemon "$victim"
-  eventually "the database resumes with its row" honey orders "$survivor"
+  power_on pi2
+  start_daemon pi2
+  eventually "the database resumes with its row" honey orders pi1
 
   eventually "the node is a manager again" 3 count_managers pi1
   power_off pi3

@@ -61,7 +61,6 @@ check_proxy_failover() {
   # The next round copies the certificates.
   sleep 15
   run_block pi@pi1 'standby ls'
-  printed 'sites_certs .* Current'
   orders=$(count_orders)
   [ "$orders" -ge $((orders_before + 2)) ] || die "Pebble's log lacks the orders of the two sites"
   fingerprints=$(certificate_fingerprints)
@@ -96,7 +95,7 @@ replace_node() {
   open_guide https
   save_block pi@pi4 sites/compose.yaml 'image: traefik'
   run_block pi@pi4 'compose up'
-  eventually "the next deploy adds a standby" Current skep_on pi4 volume standby ls --format '{{.State}}'
+  eventually "the project has a standby again" Current skep_on pi4 volume standby ls --format '{{.State}}'
   eventually "both sites respond after that deploy" yes sites_respond
 }
 

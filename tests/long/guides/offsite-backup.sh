@@ -13,7 +13,6 @@ test_offsite_backup() {
   deploy_shop
   password=$(as pi@pi1 'cat shop/password.txt')
   # The volume is on another node than the backup script, and has a standby.
-  [ "$(nodes_of pi1 shop_db)" = pi2 ] || skep_on pi1 volume move shop_data pi2 >/dev/null
   skep_on pi1 compose -p shop standby add --node pi3 >/dev/null
   # So is a bind of the project, which changes after it has left the project folder.
   as pi@pi1 'cat >shop/compose.override.yaml' <<<'services: {files: {image: "nginx:alpine", volumes: ["./my files:/files"]}}'
@@ -52,6 +51,7 @@ test_offsite_backup() {
   as root@pi1 'base64 -d | tar -x' <<<"$kept_files"
   open_guide offsite-backup
   run_block root@pi1 'restic restore'
+  run_block root@pi1 'compose restore'
   eventually "the database has the rows of the last backup" 'honey wax' orders pi1
   expect "the secret is restored" "$password" skep_on pi1 compose -p shop exec -T db cat /run/secrets/password
   eventually "the site responds" 'Welcome to nginx!' fetch "http://${addresses[pi1]}:8000/"

@@ -33,7 +33,6 @@ test_remote_deploy() {
   new_client laptop
   allow_login root@laptop pi@pi1
   run_block root@laptop 'export SKEP_HOST'
-  printed 'pi3 +Ready'
   write_page laptop first
   run_block root@laptop 'curl http://pi1'
   printed '^first$'

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs the commands and files of the task guides in src/docs, and checks what the guides promise.
+# Runs the commands and files of the README and the guides, and checks what they show and promise.
 #   usage: sudo tests/long/guides/run.sh [GUIDE…]          SKEP names a binary. VERBOSE=1 prints all output.
-#   GUIDE is one of: first-cluster two-machines https dead-node offsite-backup unattended remote-deploy (default: all)
+#   GUIDE is one of: readme first-cluster two-machines https dead-node offsite-backup unattended remote-deploy (default: all)
 #
 # Each guide has a script in tests/long/guides, which fails unless it has used every fenced block of the
 # guide. The machines have the guides' names and addresses, on a bridge without an uplink. Their
@@ -14,6 +14,7 @@ set -euo pipefail
 . tests/long/guides/lib/machines.sh
 . tests/long/guides/lib/images.sh
 . tests/long/guides/first-cluster.sh
+. tests/long/guides/readme.sh
 . tests/long/guides/two-machines.sh
 . tests/long/guides/https.sh
 . tests/long/guides/dead-node.sh
@@ -21,13 +22,13 @@ set -euo pipefail
 . tests/long/guides/unattended.sh
 . tests/long/guides/remote-deploy.sh
 
-guides=(first-cluster two-machines https dead-node offsite-backup unattended remote-deploy)
+guides=(readme first-cluster two-machines https dead-node offsite-backup unattended remote-deploy)
 
 # Prints a block with all differences between the guides and what the test runs.
 substitute() {
   local text=$1
   text=${text//'https://acme-v02.api.letsencrypt.org/directory'/$acme_directory}
-  text=${text//'SWMTKN-1-…'/${join_token:-}}
+  text=${text//'sudo skep join --token SWMTKN-1-…'/sudo skep join --token ${join_token:-}}
   # The machines have no systemd. This command also restarts the daemon.
   text=${text//'systemctl restart skep'/skep upgrade /usr/bin/skep}
   text=${text//'https://hc.example.net'/$receiver}

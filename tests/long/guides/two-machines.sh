@@ -25,7 +25,6 @@ take_over_and_return() {
   run_block pi@pi2 "$1" y
   printed 'Writes after .* are lost'
   run_block pi@pi2 'compose checkout'
-  printed honey
   local_sql pi2 "INSERT INTO orders VALUES ('wax')"
   switch_on pi1
   eventually "pi1 is the standby" 'pi1 Current' standby_of pi2
@@ -38,6 +37,12 @@ test_two_machines() {
   take_over_and_return 'takeover    #'
   eventually "pi1 is a manager again" 2 count_managers pi1
 
+  run_block pi@pi1 'compose move' y
+  eventually "the move back has lost nothing" 'honey wax' items pi1
+  eventually "pi2 is the standby again" 'pi2 Current' standby_of pi1
+
+  skep_on pi1 compose -p shop move --force pi2
+  eventually "the database runs on pi2" 'honey wax' items pi2
   local_sql pi2 "INSERT INTO orders VALUES ('pollen')"
   run_block pi@pi1 --move-volumes
   eventually "pi1 leads alone" 1 count_managers pi1

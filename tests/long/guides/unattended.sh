@@ -26,7 +26,7 @@ test_unattended() {
 
   open_guide unattended
   run_block root@pi1 'standby add'
-  printed 'web.*nginx'
+  run_block root@pi1 --dry-run
   save_block root@pi1 /usr/local/sbin/report 'status=$?'
   save_block root@pi1 /etc/cron.d/skep 'PATH='
   run_block root@pi1 'chmod +x'

@@ -1,22 +1,32 @@
 # shellcheck shell=bash disable=SC2154 # guides.sh sets $top and $work.
 # Extracts the fenced blocks of a guide, runs them on machines, and checks the results.
-# A test selects a block by a TEXT that only this block contains.
+# A test selects a block by a TEXT that only this block's commands contain.
+#
+# A `console` block has commands after `$ `, and lines that they must print, in that order. Those lines
+# may leave others out, have `…` for any text, and differ in spaces, IDs, times, sizes and versions.
 
 declare -A used_blocks
 
-# Selects the guide that the following calls refer to. Each block becomes a file named by its line.
+# Selects the page that the following calls refer to. Each block becomes a file named by its line,
+# and the output that it shows becomes a file of that name in `shown`.   usage: open_guide TOPIC|readme
 open_guide() {
-  page=$top/src/docs/guides/$1.md blocks=$work/blocks/$1
-  mkdir -p "$blocks"
+  page=$top/README.md blocks=$work/blocks/$1
+  [ "$1" = readme ] || page=$(compgen -G "$top/src/docs/*/$1.md")
+  mkdir -p "$blocks/shown"
   awk -v dir="$blocks" '
-    /^[ \t]*(```|~~~)/ { if (file) { close(file); file = "" } else { file = dir "/" NR; printf "" >file }; next }
+    /^[ \t]*(```|~~~)/ {
+      if (file) { close(file); close(shown); file = "" }
+      else { file = dir "/" NR; shown = dir "/shown/" NR; is_console = /console/; printf "" >file; printf "" >shown }
+      next
+    }
+    file && is_console && !sub(/^[$] /, "") { print >shown; next }
     file { print >file }' "$page"
 }
 
 # Sets $block to the content of a block, after the substitutions.   usage: take_block TEXT
 take_block() {
   local files
-  mapfile -t files < <(grep -lF -e "$1" "$blocks"/*)
+  mapfile -t files < <(grep -lF -e "$1" "$blocks"/[0-9]*)
   [ ${#files[@]} = 1 ] || die "${page##*/}: ${#files[@]} blocks contain '$1', expected one"
   used_blocks[${files[0]}]=1
   block=$(substitute "$(<"${files[0]}")")
@@ -26,7 +36,7 @@ take_block() {
 check_all_blocks_used() {
   local file
   open_guide "$1"
-  for file in "$blocks"/*; do
+  for file in "$blocks"/[0-9]*; do
     [ -n "${used_blocks[$file]:-}" ] || die "$1.md:${file##*/}: the test does not run this block"
   done
 }
@@ -47,6 +57,7 @@ try_block() {
   as "$1" 'touch .session && cat >.block' <<SCRIPT
 set -e -o pipefail
 . ~/.session
+export TERM=xterm LANG=C.UTF-8 && stty cols 140 rows 50
 $block
 { export -p; echo "cd \$PWD"; } >~/.session
 SCRIPT
@@ -58,7 +69,31 @@ SCRIPT
   return $status
 }
 
-run_block() { try_block "$@" || die "$block_name failed on $1: $output"; }
+# Removes what differs from run to run.
+normalise_output() {
+  sed -E 's/[0-9]{4}-[0-9]{2}-[0-9]{2}[T ][0-9:.]+(Z|[+-][0-9:]+)?/TIME/g
+    s/\b[0-9a-z]{12,}\b/ID/g
+    s/(Less than a|About a|[0-9.]+) ?(m?s|seconds?|minutes?|[kKM]?i?B)\b/AMOUNT/g
+    s/ [0-9]+\.[0-9]+\.[0-9]+( |$)/ VERSION /g
+    s/ +/ /g; s/^ //; s/ $//'
+}
+
+check_shown_output() {
+  local shown actual at=0 pattern
+  mapfile -t actual < <(normalise_output <<<"$output")
+  while read -r shown; do
+    pattern=$(sed 's/[][\*?()]/\\&/g; s/ *… */*/g' <<<"$shown")
+    # shellcheck disable=SC2053 # The right side is a pattern.
+    until [[ ${actual[at++]:-} = $pattern ]]; do
+      [ $at -lt ${#actual[@]} ] || die "$block_name shows the line '$shown', but its commands print: $output"
+    done
+  done < <(normalise_output <<<"$(substitute "$(<"$blocks/shown/${block_name##*:}")")" | grep -vxF -e … -e '')
+}
+
+run_block() {
+  try_block "$@" || die "$block_name failed on $1: $output"
+  check_shown_output
+}
 
 # Saves a block as a file, whose name the guide must mention.   usage: save_block USER@MACHINE PATH TEXT
 save_block() {
