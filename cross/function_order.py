@@ -5,7 +5,7 @@ The kernel maps and reads a binary in blocks of 64 KiB. An idle node runs less t
 code, but in the linker's default order that third touches most blocks.
 
     function_order.py symbols OBJECT…
-        Prints the symbols of the functions in startup-functions.txt, for lld.
+        Prints the symbols of the functions in startup-functions.txt, in its order, for lld.
     function_order.py trace BINARY OUTPUT COMMAND_ARGUMENT…
         Runs BINARY, which must have symbols, and appends to OUTPUT each function that it or a child
         process calls. Only on x86_64. cross/record-startup-functions.sh uses this.
@@ -55,11 +55,10 @@ def functions(path: str) -> Iterator[tuple[int, str, str]]:
 
 
 def print_symbols(*objects: str) -> None:
-    listed = set(LIST.read_text().splitlines())
-    for path in objects:
-        for _, symbol, name in functions(path):
-            if name in listed:
-                print(symbol)
+    ranks = {name: rank for rank, name in enumerate(LIST.read_text().splitlines())}
+    found = (function for path in objects for function in functions(path))
+    for _, symbol in sorted((ranks[name], symbol) for _, symbol, name in found if name in ranks):
+        print(symbol)
 
 
 def ptrace(request: int, pid: int, address: int = 0, data: int = 0) -> int:

@@ -23,6 +23,16 @@ else
   skep=$(echo "$top"/dist/skep-*-"$target")
 fi
 
+# A copy that the kernel must read from the disk, as after a boot, maps more pages than a cached one.
+uncached_copy() {
+  cp "$skep" "$1"
+  sync "$1"
+  dd if="$1" iflag=nocache count=0 status=none
+}
+
+mkdir -p "$top/target"
+uncached_copy "$top/target/footprint-skep"
+skep=$top/target/footprint-skep
 node_start "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
 busybox_archive "$node_dir/busybox.tar" busybox:bench
@@ -132,7 +142,7 @@ node_stop
 swarm_start "$skep" 2
 # The worker gets its own copy of the binary. Otherwise its PSS would count half of each page that the manager also maps.
 kill "${swarm_pids[2]}" && wait "${swarm_pids[2]}" || :
-cp "$skep" "$swarm_dir/skep"
+uncached_copy "$swarm_dir/skep"
 swarm_binary=$swarm_dir/skep machine_start 2
 swarm_init worker
 sleep 20
