@@ -128,7 +128,7 @@ fn group_hint(host: &str) -> &'static str {
     if socket.is_some_and(|it| it.gid() != 0) {
         "To do without, run this once and log in again:\n  sudo usermod -aG skep $USER"
     } else {
-        "To do without, or over ssh, the user must be in the group skep: see 'skep help api-access'."
+        "To do without, or over ssh, the user must be in the group skep: see 'skep help remote-deploy'."
     }
 }
 

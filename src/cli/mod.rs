@@ -48,11 +48,11 @@ use args::swarm::{Swarm, SwarmCommand};
 use args::{Command, Skep};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use commands::backup::fuzz::header as fuzz_backup_header;
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use message::fuzz::message as fuzz_message;
 use context::{Context, columns};
 use error::{CliError, error_line};
 pub use hooks::{CheckResult, Hooks, StartOptions, UpgradeOptions};
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use message::fuzz::message as fuzz_message;
 
 /// Default name prefix for the demo's machines.
 const DEMO_NAME: &str = "skep-demo";

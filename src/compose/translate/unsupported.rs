@@ -80,7 +80,9 @@ pub(super) fn report(field: &Field<'_>) {
             let hint = suggestion
                 .map(|suggestion| format!(" (did you mean {suggestion:?}?)"))
                 .unwrap_or_default();
-            child.error(format!("skep has no such setting here{hint}: see 'skep help stacks'"));
+            child.error(format!(
+                "skep has no such setting here{hint}: see 'skep help compose-keys'"
+            ));
         } else if key.starts_with("x-") || is_unset(&child) {
             // Other tools' extensions, and values that ask for nothing.
         } else if let Some(reason) = lookup(IGNORED_KEYS, key) {
