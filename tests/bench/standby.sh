@@ -5,14 +5,15 @@
 #   CASES='postgres files'   postgres has SIZE megabytes, large has ten times that, and files has a
 #                            tenth and FILES small files. CASE:PART,… selects parts, as in files:idle,move:
 #                              move    downtime of a move, against a restart
-#                              load    pauses and transactions/s under pgbench, against no standby
+#                              load    pauses and transactions/s under pgbench, against no standby. The
+#                                      standby's node has the second core, and all else the first
 #                              round   a round with 1 MB changed, against rsync
 #                              idle    disk writes while nothing changes, against no standby
 #                            The added memory is the peak during the first copy and the last three parts.
 #   SIZE=1000 FILES=100000
-#   DURATION=120             seconds of each pgbench run; five times that for large
-#   ROUNDS=10                the run with a standby continues until this many rounds have finished
-#   INTERVAL=10              seconds between rounds under pgbench; skep's default is 60
+#   DURATION=180             seconds of each pgbench run; five times that for large
+#   ROUNDS=3                 the run with a standby continues until this many rounds have finished
+#   INTERVAL=60              seconds between rounds under pgbench, as by default
 #   PAUSE=250ms              --max-pause under pgbench
 #   LONG_PAUSE=20s           --max-pause of a second run, if rounds do not finish in the first
 set -euo pipefail
@@ -29,7 +30,7 @@ isolate "$@"
 export LC_ALL=C PGUSER=postgres PATH=$postgres/bin:$PATH
 
 helper=tests/bench/standby.py
-interval=${INTERVAL:-10} rounds=${ROUNDS:-10}
+interval=${INTERVAL:-60} rounds=${ROUNDS:-3}
 read -ra cases <<<"${CASES:-postgres files}"
 for name in "${cases[@]}"; do
   [[ $name, =~ ^(postgres|large|files)(,|:((move|load|round|idle),)+)$ ]] || die "unknown case $name"
@@ -142,12 +143,18 @@ bench_move() {
   swarm_ready 3
 }
 
+# usage: pin CORES PID
+pin() { taskset --all-tasks --cpu-list --pid "$1" "$2" >/dev/null; }
+
 start_load() {
-  local server
+  local server pid n
   server=$(api_of 1 /tasks | jq -e '.[] | select(.Status.State == "running") | .Status.ContainerStatus.PID')
   sql CHECKPOINT
   sync_disks
-  pgbench -n -c 4 -T 86400 -P 1 >"$swarm_dir/pgbench" 2>&1 &
+  # A session's process may have ended since the listing.
+  for pid in "$server" $(descendants "$server"); do pin 0 "$pid" 2>/dev/null || [ ! -e "/proc/$pid" ]; done
+  for n in "${nodes[@]}"; do pin $((n == standby)) "${swarm_pids[n]}"; done
+  taskset --cpu-list 0 pgbench -n -c 4 -T 86400 -P 1 >"$swarm_dir/pgbench" 2>&1 &
   background+=($!)
   python3 "$helper" stalls "$server" "$interval" >"$swarm_dir/stalls" &
   background+=($!)
@@ -156,8 +163,10 @@ start_load() {
 
 # Sets $tps and $stall.
 stop_load() {
+  local pid
   ! grep error "$swarm_dir/pgbench" >&2 || die "pgbench failed"
   stop_background
+  for pid in "${swarm_pids[@]}"; do pin "0-$(($(nproc) - 1))" "$pid"; done
   # After a long pause, one line covers several seconds.
   tps=$(awk '/^progress/ { sum += $4 * ($2 - time); time = $2 } END { printf "%.0f", sum / time }' "$swarm_dir/pgbench")
   stall=$(p99 <"$swarm_dir/stalls")
@@ -325,7 +334,7 @@ bench_standby() {
 }
 
 for name in "${cases[@]}"; do
-  parts=move,load,round,idle size=${SIZE:-1000} files=0 duration=${DURATION:-120}
+  parts=move,load,round,idle size=${SIZE:-1000} files=0 duration=${DURATION:-180}
   [[ $name != *:* ]] || parts=${name#*:} name=${name%:*}
   case $name in
     large) size=$((size * 10)) duration=$((duration * 5)) ;;
