@@ -40,7 +40,8 @@ fn every_page_is_a_help_topic_and_in_the_readme() {
     let tree = real_tree();
     let help = stdout(&["help"]);
     assert_eq!(help, stdout(&["--help"]));
-    let headings = [("Guide", "guides"), ("Reference", "reference"), ("Contributor", "contributors")];
+    let headings =
+        [("Guide", "guides"), ("Reference", "reference"), ("Contributor", "contributors")];
     let mut listed = BTreeSet::new();
     for (heading, directory) in headings {
         let list = help.split_once(&format!("\n{heading} topics:\n")).unwrap().1;
