@@ -41,7 +41,7 @@ move_floating_ip_to() {
   for name in pi1 pi2 pi3; do [ $name = "$1" ] || skep_on pi1 node update --availability drain $name >/dev/null; done
   wait_for "$1 to hold the floating IP" holds_floating_ip "$1"
   # A replica stays where it is if the drain ends before its successor is prepared.
-  eventually "the wiki has moved" "$1" nodes_of pi1 sites_wiki
+  for name in blog wiki; do eventually "the $name has moved" "$1" nodes_of pi1 "sites_$name"; done
   for name in pi1 pi2 pi3; do skep_on pi1 node update --availability active $name >/dev/null; done
   eventually "both sites respond before the failure" yes sites_respond
 }

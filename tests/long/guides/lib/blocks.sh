@@ -118,6 +118,10 @@ prints_exactly() { [ "$("${@:2}")" = "$1" ]; }
 
 # Like expect, but waits up to 90 seconds for the result.
 eventually() {
-  WAIT_SECONDS=90 POLL_SECONDS=0.5 poll prints_exactly "${@:2}" || say "timed out"
-  expect "$@"
+  if WAIT_SECONDS=90 POLL_SECONDS=0.5 poll prints_exactly "${@:2}"; then
+    say "ok: $1"
+  else
+    say "timed out"
+    expect "$@"
+  fi
 }
