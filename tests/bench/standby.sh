@@ -6,7 +6,7 @@
 #                            tenth and FILES small files. CASE:PART,… selects parts, as in files:idle,move:
 #                              move    downtime of a move, against a restart
 #                              load    pauses and transactions/s under pgbench, against no standby. The
-#                                      standby's node has the second core, and all else the first
+#                                      database, pgbench and their node share one core, and the other nodes another
 #                              round   a round with 1 MB changed, against rsync
 #                              idle    disk writes while nothing changes, against no standby
 #                            The added memory is the peak during the first copy and the last three parts.
@@ -153,7 +153,8 @@ start_load() {
   sync_disks
   # A session's process may have ended since the listing.
   for pid in "$server" $(descendants "$server"); do pin 0 "$pid" 2>/dev/null || [ ! -e "/proc/$pid" ]; done
-  for n in "${nodes[@]}"; do pin $((n == standby)) "${swarm_pids[n]}"; done
+  for n in "${nodes[@]}"; do pin $((n != holder)) "${swarm_pids[n]}"; done
+  pin 1 $$
   taskset --cpu-list 0 pgbench -n -c 4 -T 86400 -P 1 >"$swarm_dir/pgbench" 2>&1 &
   background+=($!)
   python3 "$helper" stalls "$server" "$interval" >"$swarm_dir/stalls" &
@@ -166,7 +167,7 @@ stop_load() {
   local pid
   ! grep error "$swarm_dir/pgbench" >&2 || die "pgbench failed"
   stop_background
-  for pid in "${swarm_pids[@]}"; do pin "0-$(($(nproc) - 1))" "$pid"; done
+  for pid in $$ "${swarm_pids[@]}"; do pin "0-$(($(nproc --all) - 1))" "$pid"; done
   # After a long pause, one line covers several seconds.
   tps=$(awk '/^progress/ { sum += $4 * ($2 - time); time = $2 } END { printf "%.0f", sum / time }' "$swarm_dir/pgbench")
   stall=$(p99 <"$swarm_dir/stalls")
