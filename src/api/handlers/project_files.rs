@@ -22,7 +22,12 @@ pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply
         }),
         None if name.is_empty() => Ok(Reply::json(&names)),
         None => Err(ApiError::not_found(format!(
-            "the managers have no files of project {name:?}, only of {names:?}: 'skep compose up' stores them"
+            "the managers have no files of project {name:?}{}: 'skep compose up' stores them",
+            if names.is_empty() {
+                String::new()
+            } else {
+                format!(", only of {}", names.join(", "))
+            }
         ))),
     }
 }

@@ -17,6 +17,7 @@ use crate::model::engine::swarm::{
     CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, RaftConfig,
     Swarm as SwarmJson, SwarmSpec,
 };
+use crate::model::engine::system::Info;
 use crate::model::error_code::ErrorCode;
 
 /// Delay between attempts of `join --retry`.
@@ -305,6 +306,21 @@ pub(crate) fn with_address_hint(error: CliError) -> CliError {
 }
 
 pub(crate) fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
-    ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(args.force)))?;
+    let result = ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(args.force)));
+    result.map_err(|error| match error.code() {
+        ErrorCode::NeedsForce => suggest_demotion(error, ctx),
+        _ => error,
+    })?;
     ctx.print_line("Node left the swarm.")
+}
+
+/// Docker's text names only `--force`, which can cost the quorum.
+fn suggest_demotion(error: CliError, ctx: &Context) -> CliError {
+    match ctx.client.get::<Info>("/info").map(|it| it.swarm) {
+        Ok(swarm) if swarm.managers > 1 => error.with_suffix(&format!(
+            "\nTo leave safely, first run 'skep node demote {}'.",
+            swarm.node_id
+        )),
+        _ => error,
+    }
 }

@@ -4,8 +4,10 @@ use crate::base::duration::format_duration;
 use crate::base::escape;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
+use crate::model::engine::node::Node;
 use crate::model::engine::project::LeftOut;
 use crate::model::engine::standby::Standby;
+use crate::model::node::NodeState;
 use crate::model::volume::argument;
 
 pub(crate) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
@@ -66,7 +68,31 @@ pub(crate) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<()
         return Ok(());
     }
     let (data, problem) = (names(standby), escape::single_line(&standby.problem));
-    ctx.print_error(&format!("WARNING: the standby of {data} is not being updated: {problem}"))
+    ctx.print_error(&format!("WARNING: the standby of {data} is not being updated: {problem}"))?;
+    let nodes: Vec<Node> = ctx.client.get("/nodes")?;
+    if nodes.iter().any(|it| it.id == standby.node_id && it.status.state == NodeState::Down) {
+        // The ID, because a replacement may have the same name.
+        ctx.print_error(&format!(
+            "If its node is gone for good, run 'skep node rm {}', and add the standby again.",
+            standby.node_id
+        ))?;
+    }
+    Ok(())
+}
+
+/// Warns if the data is on the only manager, whose loss the standby alone does not cover.
+pub(crate) fn warn_if_worker(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+    let nodes: Vec<Node> = ctx.client.get("/nodes")?;
+    let mut managers = nodes.iter().filter(|it| it.manager_status.is_some());
+    if !managers.all(|it| it.id == standby.holder_id) {
+        return Ok(());
+    }
+    let Standby { node_name, holder_name, .. } = standby;
+    ctx.print_error(&escape::single_line(&format!(
+        "WARNING: {node_name} is a worker, so it can take over from {holder_name} only with the \
+         file of 'skep backup'. To do without that, run 'skep node promote {}'.",
+        argument(node_name)
+    )))
 }
 
 pub(crate) fn names(standby: &Standby) -> String {

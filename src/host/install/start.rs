@@ -67,7 +67,7 @@ pub struct DaemonOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Not root.
-    #[error("the daemon needs root (run: sudo skep init)")]
+    #[error("the daemon needs root: run this command with sudo")]
     NotRoot,
     /// systemd did not start it.
     #[error("systemd did not start it")]

@@ -39,8 +39,8 @@ fn commands_cannot_break_quorum() {
     });
     let output = second.fails(&["leave"]);
     assert!(output.err.contains("leaves 1 managers out of 2"), "{output:?}");
-
-    first.ok(&["node", "demote", &ids[1]]);
+    assert!(output.err.contains(&format!("skep node demote {}", ids[1])), "{output:?}");
+    second.ok(&["node", "demote", &ids[1]]);
     // This works whether or not its new credentials have arrived.
     second.wait("a worker leaves without force", || {
         (second.skep(&["leave"]).code == 0).then_some(())

@@ -88,7 +88,14 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
             findings.add("nodes", verdict, &node.name, text, remedy);
         };
         let is_down = cluster.has_quorum && node.member.is_down;
+        let is_replaced =
+            nodes.iter().any(|it| it.member.hostname == node.member.hostname && it.report.is_ok());
         match &node.report {
+            Err(Unchecked::Unreachable(_)) if is_replaced => add(
+                Failed,
+                "unreachable, and another node has its host name",
+                &format!("If that node replaces it, run 'skep node rm {}'.", node.member.id),
+            ),
             Err(Unchecked::Unreachable(_)) if is_down => add(
                 Failed,
                 "down, so nothing was checked",

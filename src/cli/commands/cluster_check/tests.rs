@@ -223,6 +223,14 @@ fn nodes_without_results_and_versions() {
     assert_cases(&[
         (3, |it| stop(it, true), &["nodes FAILED n1: down, so nothing was checked"]),
         (3, |it| stop(it, false), &["nodes FAILED n1: unreachable from this manager"]),
+        (
+            3,
+            |it| {
+                stop(it, false);
+                it.nodes[2].member.hostname = it.nodes[1].member.hostname.clone();
+            },
+            &["nodes FAILED n1: unreachable, and another node has its host name"],
+        ),
         (3, |it| it.nodes[1].member.is_down = true, &["nodes FAILED n1: down, although"]),
         (
             3,

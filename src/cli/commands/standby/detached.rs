@@ -10,6 +10,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::standby::{DetachedCopy, Standby};
 use crate::model::engine::state::StandbyState;
 use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::error_code::ErrorCode;
 use crate::model::node::NodeState;
 use crate::model::volume::{argument, describe};
 
@@ -55,6 +56,9 @@ pub(super) fn find(
 
 fn with_hint(error: CliError) -> CliError {
     match error {
+        CliError::Daemon { code: ErrorCode::NotManager, .. } => error.with_suffix(
+            "\nIf the manager is lost, 'skep takeover' says how to use the copies on this worker.",
+        ),
         CliError::Daemon { status: 503, .. } => error.with_suffix(
             "\nIf the other machine is lost, 'skep takeover' uses the copies on this one.",
         ),

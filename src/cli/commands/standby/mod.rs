@@ -22,6 +22,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::standby::{
     duration, explain_exclusions, explain_lease, names, warn_if_no_failover, warn_if_stalled,
+    warn_if_worker,
 };
 use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
@@ -149,6 +150,7 @@ pub(super) fn explain_added(
     if added.state != StandbyState::Incomplete {
         warn_if_stalled(added, ctx)?;
     }
+    warn_if_worker(added, ctx)?;
     warn_if_no_failover(added, ctx)?;
     if changes_delay && added.failover_obstacle.is_empty() {
         ctx.print_error("Its services restart once if this changes their lease.")?;
@@ -345,6 +347,11 @@ pub(super) fn node_id(client: &Client, node: Option<&str>) -> Result<Option<Stri
 }
 
 fn no_standby(name: &str) -> CliError {
+    if !is_bind(name) && std::path::Path::new(name).exists() {
+        return plain(format!(
+            "{name} is the name of a volume without a standby: for the path, write ./{name}"
+        ));
+    }
     plain(format!("{} has no standby: see 'skep volume standby ls'", describe(name)))
 }
 

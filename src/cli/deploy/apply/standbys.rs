@@ -14,6 +14,7 @@ use crate::cli::deploy::spec::mounts;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::standby::{
     explain_exclusions, explain_lease, explain_left_out, warn_if_no_failover, warn_if_stalled,
+    warn_if_worker,
 };
 use crate::compose::stack::Standby;
 use crate::model::engine::node::Node;
@@ -156,7 +157,10 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
         ctx.client.post(PATH, &request).map_err(after_deploy)?;
         let (delay, mut added) = (request.settings.failover_after, fetch(&ctx.client)?);
         added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
-        added.first().map_or(Ok(()), |it| explain_exclusions(it, ctx))?;
+        if let Some(standby) = added.first() {
+            explain_exclusions(standby, ctx)?;
+            warn_if_worker(standby, ctx)?;
+        }
         if existing.first().and_then(|it| it.settings.failover_after) != delay {
             added.retain(|it| it.failover_obstacle.is_empty());
             added.first().map_or(Ok(()), |it| explain_lease(it, ctx))?;

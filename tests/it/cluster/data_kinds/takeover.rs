@@ -74,6 +74,24 @@ fn each_of_two_managers_takes_over_in_turn() {
 }
 
 #[test]
+fn standby_add_names_the_step_that_a_worker_or_a_dead_node_needs() {
+    let mut site = Site::with_all_kinds(2);
+    let added = site.run("compose standby add").err;
+    site.run(&site.remedy(&added, "node promote", "pi2"));
+    wait_for_two_managers(&site);
+    assert!(!site.run("compose standby add").err.contains("is a worker"));
+    site.put(PI1, "~/app/notes/file", "");
+    assert!(site.fails("volume history notes").contains("write ./notes"));
+
+    let id = site.cluster.id(PI2);
+    site.lose(PI2);
+    site.run("takeover --force");
+    site.cluster.wait_state(PI1, PI2, "down");
+    let added = site.try_run("compose standby add --detach").err;
+    site.run(&site.remedy(&added, "node rm", &id));
+}
+
+#[test]
 fn a_takeover_says_whether_the_copy_has_the_writes_up_to_a_shutdown() {
     let mut site = with_standbys();
     site.promote_second();
