@@ -1,7 +1,7 @@
 //! `ca`, `init`, `join`, `join-token` and `leave`.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{host, managers};
 use crate::cli::args::Command;
@@ -22,6 +22,9 @@ use crate::model::error_code::ErrorCode;
 
 /// Delay between attempts of `join --retry`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long `leave` waits for a demoted manager to leave the Raft group.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default daemon socket. With `--exec-root`, `init`, `join` and `restore` use the socket in
 /// that directory.
@@ -306,21 +309,28 @@ pub(crate) fn with_address_hint(error: CliError) -> CliError {
 }
 
 pub(crate) fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
-    let result = ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(args.force)));
-    result.map_err(|error| match error.code() {
-        ErrorCode::NeedsForce => suggest_demotion(error, ctx),
-        _ => error,
-    })?;
-    ctx.print_line("Node left the swarm.")
-}
-
-/// Docker's text names only `--force`, which can cost the quorum.
-fn suggest_demotion(error: CliError, ctx: &Context) -> CliError {
-    match ctx.client.get::<Info>("/info").map(|it| it.swarm) {
-        Ok(swarm) if swarm.managers > 1 => error.with_suffix(&format!(
-            "\nTo leave safely, first run 'skep node demote {}'.",
-            swarm.node_id
-        )),
-        _ => error,
+    let (path, start) = (format!("/swarm/leave?force={}", u8::from(args.force)), Instant::now());
+    while let Err(error) = ctx.client.post_empty(&path) {
+        if error.code() != ErrorCode::NeedsForce {
+            return Err(error);
+        }
+        let Ok(Info { swarm, .. }) = ctx.client.get("/info") else { return Err(error) };
+        let is_demoted = match ctx.client.get::<Node>(&format!("/nodes/{}", swarm.node_id)) {
+            Ok(node) => node.spec.role == "worker",
+            Err(error) => error.code() == ErrorCode::NotManager,
+        };
+        if is_demoted && start.elapsed() < DEMOTION_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(100));
+        } else if swarm.managers > 1 {
+            // Docker's text names only `--force`, which can cost the quorum.
+            return Err(error.with_suffix(&format!(
+                "\nTo retire this node, first run 'skep node update --availability drain \
+                 --move-volumes {0}' and 'skep node demote {0}'.",
+                swarm.node_id
+            )));
+        } else {
+            return Err(error);
+        }
     }
+    ctx.print_line("Node left the swarm.")
 }

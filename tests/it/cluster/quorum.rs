@@ -42,9 +42,7 @@ fn commands_cannot_break_quorum() {
     assert!(output.err.contains(&format!("skep node demote {}", ids[1])), "{output:?}");
     second.ok(&["node", "demote", &ids[1]]);
     // This works whether or not its new credentials have arrived.
-    second.wait("a worker leaves without force", || {
-        (second.skep(&["leave"]).code == 0).then_some(())
-    });
+    second.ok(&["leave"]);
     cluster.wait_state(0, 1, "down");
     let output = first.fails(&["node", "demote", &ids[0]]);
     assert!(
