@@ -84,18 +84,21 @@ const fn is_unreachable(node: &CheckedNode) -> bool {
 
 fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
     for node in nodes {
+        let has_successor = is_unreachable(node)
+            && nodes
+                .iter()
+                .any(|it| it.member.hostname == node.member.hostname && it.report.is_ok());
         let mut add = |verdict, text: &str, remedy: &str| {
-            findings.add("nodes", verdict, &node.name, text, remedy);
+            let mut remedy = remedy.to_owned();
+            if has_successor {
+                let id = &node.member.id;
+                remedy +=
+                    &format!(" If another node of its name replaces it, run 'skep node rm {id}'.");
+            }
+            findings.add("nodes", verdict, &node.name, text, &remedy);
         };
         let is_down = cluster.has_quorum && node.member.is_down;
-        let is_replaced =
-            nodes.iter().any(|it| it.member.hostname == node.member.hostname && it.report.is_ok());
         match &node.report {
-            Err(Unchecked::Unreachable(_)) if is_replaced => add(
-                Failed,
-                "unreachable, and another node has its host name",
-                &format!("If that node replaces it, run 'skep node rm {}'.", node.member.id),
-            ),
             Err(Unchecked::Unreachable(_)) if is_down => add(
                 Failed,
                 "down, so nothing was checked",

@@ -35,6 +35,7 @@ impl Fixture {
                 name_servers: vec![NameServerProbe { addr: "10.0.0.1".into(), error: "".into() }],
             };
             let member = Member {
+                hostname: format!("n{index}"),
                 id: index.to_string(),
                 is_manager: index == 0,
                 is_local: index == 0,
@@ -223,14 +224,6 @@ fn nodes_without_results_and_versions() {
     assert_cases(&[
         (3, |it| stop(it, true), &["nodes FAILED n1: down, so nothing was checked"]),
         (3, |it| stop(it, false), &["nodes FAILED n1: unreachable from this manager"]),
-        (
-            3,
-            |it| {
-                stop(it, false);
-                it.nodes[2].member.hostname = it.nodes[1].member.hostname.clone();
-            },
-            &["nodes FAILED n1: unreachable, and another node has its host name"],
-        ),
         (3, |it| it.nodes[1].member.is_down = true, &["nodes FAILED n1: down, although"]),
         (
             3,
@@ -257,6 +250,16 @@ fn nodes_without_results_and_versions() {
         (3, |it| it.cluster.service_warnings = vec!["held".into()], &["services FAILED held"]),
         (3, |it| it.cluster.feature_level = 5, &["versions warning the cluster is at feature"]),
     ]);
+}
+
+#[test]
+fn an_unreachable_node_may_have_been_replaced_by_one_of_its_name() {
+    let mut fixture = Fixture::new(3);
+    fixture.nodes[1].report = Err(Unchecked::Unreachable("timeout".to_owned()));
+    let removal = format!("'skep node rm {}'", fixture.nodes[1].member.id);
+    assert!(!fixture.render().contains(&removal));
+    fixture.nodes[2].member.hostname = "n1".to_owned();
+    assert!(fixture.render().contains(&removal), "{}", fixture.render());
 }
 
 #[test]

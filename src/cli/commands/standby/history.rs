@@ -13,7 +13,7 @@ use crate::cli::output::format::{Listing, Row, row};
 use crate::model::engine::standby::{RestorePoint, Standby};
 use crate::model::engine::state::StandbyState;
 use crate::model::restore_point::Reason;
-use crate::model::volume::describe;
+use crate::model::volume::{argument, describe};
 
 /// How long the CLI waits for a new volume.
 const COPY_TIMEOUT_SECS: u64 = 24 * 3_600;
@@ -28,6 +28,7 @@ const LISTING: Listing<'_> = Listing {
 struct Points {
     client: Client,
     node: String,
+    name: String,
     path: String,
     /// Oldest first, and never empty.
     all: Vec<RestorePoint>,
@@ -59,7 +60,7 @@ impl Points {
                 describe(name)
             )));
         }
-        Ok(Self { client, node, path, all })
+        Ok(Self { client, node, name: name.to_owned(), path, all })
     }
 
     fn at(&self, time: Option<&str>) -> Result<&RestorePoint, CliError> {
@@ -71,8 +72,9 @@ impl Points {
         });
         found.ok_or_else(|| {
             plain(format!(
-                "the oldest restore point is of {}: see 'skep volume history'",
-                local_time(&self.all[0])
+                "the oldest restore point is of {}: see 'skep volume history {}'",
+                local_time(&self.all[0]),
+                argument(&self.name)
             ))
         })
     }
@@ -95,7 +97,10 @@ pub(in crate::cli::commands) fn list(args: &History, ctx: &mut Context) -> Resul
 pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<(), CliError> {
     let (name, node) = (normalize(&args.volume), args.node.as_deref());
     if args.at.is_none() && args.into.is_none() {
-        return Err(plain("choose a restore point with --at: 'skep volume history' lists them"));
+        return Err(plain(format!(
+            "choose a restore point with --at: see 'skep volume history {}'",
+            argument(&name)
+        )));
     }
     if args.allow_damaged && args.into.is_none() {
         return Err(plain("--allow-damaged needs --into"));

@@ -18,7 +18,7 @@ impl Replica {
         let found = self.state.points.iter().find(|it| it.number == number);
         found.ok_or_else(|| {
             PassError::Failed(
-                "the restore point no longer exists: see 'skep volume history'".to_owned(),
+                "the restore point no longer exists: see 'skep volume history VOLUME'".to_owned(),
             )
         })
     }

@@ -82,6 +82,9 @@ fn standby_add_names_the_step_that_a_worker_or_a_dead_node_needs() {
     assert!(!site.run("compose standby add").err.contains("is a worker"));
     site.put(PI1, "~/app/notes/file", "");
     assert!(site.fails("volume history notes").contains("write ./notes"));
+    for line in ["volume restore app_data", "volume restore --at 3h app_data"] {
+        site.run(&site.remedy(&site.fails(line), "volume history", "app_data"));
+    }
 
     let id = site.cluster.id(PI2);
     site.lose(PI2);
