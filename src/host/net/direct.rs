@@ -8,7 +8,8 @@
 //!
 //! After another program has flushed the rules, a server's packets reach the client untranslated until
 //! the daemon has restored them. The client's reset would end only the server's side. A task therefore
-//! ignores the packets of an unknown connection for the first seconds.
+//! ignores the packets of an unknown connection for the first seconds. That time starts anew once the
+//! connection has had a translated packet, so it also survives the next flush.
 //!
 //! **UDP** is rewritten for each datagram, before conntrack. With DNAT, a flow would stay with a task
 //! that has stopped, and a socket that also sends to the task's own address would get another source
@@ -139,10 +140,11 @@ pub(super) fn render_table(Names { link_prefix: prefix, mark, .. }: &Names) -> S
 
 /// The table in a task's own namespace that delays its resets. Only a client's ports need that.
 pub(super) fn render_task_table(task: &TaskNet) -> String {
-    let key = "ip saddr . tcp sport . tcp dport";
+    // The key has no address, because that differs between translated and untranslated packets.
+    let key = "tcp sport . tcp dport";
     let set = |timeout| {
         format!(
-            "type ipv4_addr . inet_service . inet_service; flags dynamic, timeout; timeout {timeout}; gc-interval 10m;"
+            "type inet_service . inet_service; flags dynamic, timeout; timeout {timeout}; gc-interval 10m;"
         )
     };
     let (known, recent) = (set("5m"), set("5s"));
@@ -154,18 +156,19 @@ pub(super) fn render_task_table(task: &TaskNet) -> String {
         "add table ip skep_resets
 flush table ip skep_resets
 table ip skep_resets {{
-	set known {{ {known} }}
-	set recent {{ {recent} }}
+	set known_ports {{ {known} }}
+	set recent_ports {{ {recent} }}
 	chain prerouting {{
 		type filter hook prerouting priority filter; policy accept;
+		{key} @known_ports ct state established delete @known_ports {{ {key} }}
 		ct state new,invalid tcp flags & (syn | rst) == 0 tcp dport >= 32768 jump untracked
 	}}
 	chain untracked {{
 {rules}	}}
 	chain unknown {{
 		socket transparent {{ 0, 1 }} accept
-		{key} != @known add @known {{ {key} }} add @recent {{ {key} }}
-		{key} @recent drop
+		{key} != @known_ports add @known_ports {{ {key} }} update @recent_ports {{ {key} }}
+		{key} @recent_ports drop
 	}}
 }}
 "

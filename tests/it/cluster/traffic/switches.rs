@@ -196,7 +196,9 @@ fn a_sending_server_survives_a_firewall_reload_and_is_reset_once_its_client_is_g
     let (node, [reader, writer]) = (&cluster.nodes[0], connect(&client, &server, PORT));
     writer.set_nodelay(true).unwrap();
     under_load(&client, &[&|| (&writer).write_all(b"?").unwrap()], || {
-        for _ in 0..3 {
+        // A task ignores untranslated packets for 5 s, and must do so again for a later reload.
+        for pause in [0, 0, 6] {
+            thread::sleep(Duration::from_secs(pause));
             run_checked(node.command("nft").args(["flush", "ruleset"]));
             wait_for_path(&cluster, &client, server.vips[0], true);
         }
