@@ -315,22 +315,24 @@ pub(crate) fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
             return Err(error);
         }
         let Ok(Info { swarm, .. }) = ctx.client.get("/info") else { return Err(error) };
-        let is_demoted = match ctx.client.get::<Node>(&format!("/nodes/{}", swarm.node_id)) {
-            Ok(node) => node.spec.role == "worker",
-            Err(error) => error.code() == ErrorCode::NotManager,
-        };
-        if is_demoted && start.elapsed() < DEMOTION_TIMEOUT {
-            std::thread::sleep(Duration::from_millis(100));
-        } else if swarm.managers > 1 {
+        // Without a leader this request times out, and neither a drain nor a demotion would work.
+        let is_demoted =
+            match ctx.client.get_within::<Node>(&format!("/nodes/{}", swarm.node_id), 5) {
+                Ok(node) => node.spec.role == "worker",
+                Err(other) if other.code() == ErrorCode::NotManager => true,
+                Err(_) => return Err(error),
+            };
+        if !is_demoted && swarm.managers > 1 {
             // Docker's text names only `--force`, which can cost the quorum.
             return Err(error.with_suffix(&format!(
                 "\nTo retire this node, first run 'skep node update --availability drain \
                  --move-volumes {0}' and 'skep node demote {0}'.",
                 swarm.node_id
             )));
-        } else {
+        } else if !is_demoted || start.elapsed() > DEMOTION_TIMEOUT {
             return Err(error);
         }
+        std::thread::sleep(Duration::from_millis(100));
     }
     ctx.print_line("Node left the swarm.")
 }

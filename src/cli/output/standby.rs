@@ -8,6 +8,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::project::LeftOut;
 use crate::model::engine::standby::Standby;
 use crate::model::node::NodeState;
+use crate::model::status::OUTBOUND_ONLY;
 use crate::model::volume::argument;
 
 pub(crate) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
@@ -69,8 +70,7 @@ pub(crate) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<()
     }
     let (data, problem) = (names(standby), escape::single_line(&standby.problem));
     ctx.print_error(&format!("WARNING: the standby of {data} is not being updated: {problem}"))?;
-    let nodes: Vec<Node> = ctx.client.get("/nodes")?;
-    if nodes.iter().any(|it| it.id == standby.node_id && it.status.state == NodeState::Down) {
+    if nodes(ctx).iter().any(|it| it.id == standby.node_id && it.status.state == NodeState::Down) {
         // The ID, because a replacement may have the same name.
         ctx.print_error(&format!(
             "If its node is gone for good, run 'skep node rm {}', and add the standby again.",
@@ -82,17 +82,26 @@ pub(crate) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<()
 
 /// Warns if the data is on the only manager, whose loss the standby alone does not cover.
 pub(crate) fn warn_if_worker(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    let nodes: Vec<Node> = ctx.client.get("/nodes")?;
-    let mut managers = nodes.iter().filter(|it| it.manager_status.is_some());
-    if !managers.all(|it| it.id == standby.holder_id) {
+    let nodes = nodes(ctx);
+    let Some(node) = nodes.iter().find(|it| it.id == standby.node_id) else { return Ok(()) };
+    if nodes.iter().any(|it| it.manager_status.is_some() && it.id != standby.holder_id) {
         return Ok(());
     }
     let Standby { node_name, holder_name, .. } = standby;
+    // A worker behind NAT cannot become a manager.
+    let remedy = match node.status.message.contains(OUTBOUND_ONLY) {
+        true => "See 'skep help two-machines'".to_owned(),
+        false => format!("To do without that, run 'skep node promote {}'", argument(node_name)),
+    };
     ctx.print_error(&escape::single_line(&format!(
         "WARNING: {node_name} is a worker, so it can take over from {holder_name} only with the \
-         file of 'skep backup'. To do without that, run 'skep node promote {}'.",
-        argument(node_name)
+         file of 'skep backup'. {remedy}."
     )))
+}
+
+/// No nodes if the request fails, because advice must not fail its command.
+fn nodes(ctx: &Context) -> Vec<Node> {
+    ctx.client.get("/nodes").unwrap_or_default()
 }
 
 pub(crate) fn names(standby: &Standby) -> String {

@@ -348,9 +348,7 @@ pub(super) fn node_id(client: &Client, node: Option<&str>) -> Result<Option<Stri
 
 fn no_standby(name: &str) -> CliError {
     if !is_bind(name) && std::path::Path::new(name).exists() {
-        return plain(format!(
-            "{name} is the name of a volume without a standby: for the path, write ./{name}"
-        ));
+        return plain(format!("no volume {name} has a standby: for the path, write ./{name}"));
     }
     plain(format!("{} has no standby: see 'skep volume standby ls'", describe(name)))
 }
