@@ -66,7 +66,7 @@ check_strict() {
 }
 
 check_interruption_is_reported() {
-  [[ $(api_of "$home" /services) = *skep.update.previous-image* ]] || return 0
+  [[ $(api_of "$home" /services | jq 'map(.Spec)') = *skep.update.previous-image* ]] || return 0
   ! user 'skep check --cluster --strict' || die "the strict check passes after an interrupted update"
   WAIT_SECONDS=120 POLL_SECONDS=2 poll reports_unfinished || die "the strict check reports no unfinished update: $problems"
 }
