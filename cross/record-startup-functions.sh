@@ -34,7 +34,8 @@ end_group() {
 has_stopped() { [ -z "$(api_of 1 /_ping)" ] && flock --nonblock "$swarm_dir/1/data/lock" true; }
 
 swarm_start "$work/skep" 2
-swarm_init
+on 1 init --advertise-addr 10.9.1.1 >/dev/null
+swarm_ready 1
 busybox_archive "$work/busybox.tar" busybox:local
 on 1 image load -q -i "$work/busybox.tar" >/dev/null
 on 1 service create -q -d --no-resolve-image --name web --replicas 0 --publish 8080:80 busybox:local \
