@@ -21,7 +21,7 @@ cd "$top"
 . tests/lib/swarm.sh
 . tests/lib/usage.sh
 
-SMALL=10 MANAGERS=3 LOST=10
+SMALL=10 MANAGERS=3 LOST=10 STEP=5
 large=${NODES:-100} rounds=${ROUNDS:-3}
 need_root tests/bench/scale.sh
 ((MANAGERS + rounds * LOST <= large && large <= 250)) ||
@@ -68,8 +68,12 @@ measure_idle_leader() {
   token=$(on 1 join-token -q worker)
   for n in $(seq $((MANAGERS + 1)) "$nodes"); do retry on "$n" join --token "$token" 10.9.1.1 >/dev/null; done
   swarm_ready "$nodes"
-  retry on 1 service create -q -d --stop-signal KILL --name web --replicas "$nodes" skep/hello >/dev/null
-  last_replica_started "$nodes" '[]' >/dev/null
+  retry on 1 service create -q -d --stop-signal KILL --name web --replicas 0 skep/hello >/dev/null
+  # Each node packs skep/hello for its first task. If all did that at once, they would starve the managers.
+  for n in $(seq "$STEP" "$STEP" $((nodes - 1))) "$nodes"; do
+    retry on 1 service scale -d "web=$n" >/dev/null
+    last_replica_started "$n" '[]' >/dev/null
+  done
   sleep "${SETTLE_SECONDS:-20}"
   leader=$(leader_machine)
   usage=$(measure_usage "$swarm_dir/$leader" "${IDLE_SECONDS:-20}")
