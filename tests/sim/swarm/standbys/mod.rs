@@ -108,6 +108,7 @@ impl World {
         // Only a task without a lease tries to resume on a holder that boots without a leader.
         let may_resume = node == record.copied.holder && record.settings.failover_after.is_none();
         match if may_resume && !self.rng.one_in(4) { 1 } else { self.rng.below(4) } {
+            0 if node == record.node && self.is_removing_a_standby() => {}
             0 => {
                 let time = self.standbys.read_only.entry(node).or_insert(self.now..self.now + span);
                 trace!(self.now, "{machine} is read-only during {time:?}");

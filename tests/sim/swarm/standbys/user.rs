@@ -162,6 +162,12 @@ impl World {
         })
     }
 
+    /// Whether a removal is on its way. If a publication failed meanwhile, it would give up the data.
+    pub(super) fn is_removing_a_standby(&self) -> bool {
+        let mut pending = self.clients.iter().filter_map(|it| it.current.as_ref());
+        pending.any(|it| matches!(it.command, Command::Standby(StandbyCommand::Remove { .. })))
+    }
+
     /// After the faults: promotes a standby whose holder was removed, or removes a useless one.
     pub(in crate::swarm) fn standby_remedy(&self) -> Option<Command> {
         let store = &self.reference.store;
