@@ -100,9 +100,20 @@ impl Planner<'_> {
             .or_else(|| others.min_by_key(|it| !service.admits(*it)))
     }
 
+    /// The nodes with content at a path. A node that does not respond counts if it has reported that
+    /// tasks used the path there: a restore may have lost the claim.
+    fn copies_of_bind(&self, path: &str) -> Vec<NodeId> {
+        let catalog = self.catalog;
+        let is_reported =
+            |id| catalog.reported(id, path).is_some() && !catalog.record(path).is_released(id);
+        let has_copy =
+            |id: &NodeId| self.status(path, *id).map_or(is_reported(*id), |it| it.has_content);
+        self.nodes().filter(has_copy).collect()
+    }
+
     fn unclaimed_copies(&self, service: &Planned<'_>, name: &str) -> Vec<NodeId> {
         let mut nodes =
-            if is_bind(name) { self.nodes_with_content(name) } else { self.catalog.copies(name) };
+            if is_bind(name) { self.copies_of_bind(name) } else { self.catalog.copies(name) };
         nodes.retain(|id| {
             !self.catalog.is_remote(*id, name) && !self.is_foreign(service, name, *id)
         });

@@ -169,7 +169,7 @@ impl World {
             }
             ["runs", name, ref words @ ..] => self.add_service(name, words),
             [
-                kind @ ("claim" | "used" | "copy" | "released" | "image"),
+                kind @ ("claim" | "used" | "copy" | "released" | "image" | "stamped"),
                 name,
                 host,
                 ref owners @ ..,
@@ -228,7 +228,7 @@ impl World {
             "image" if !owners.is_empty() => record.follow_report(&holder, Some(&copy)),
             _ => {}
         }
-        if let Some((node, _)) = self.node(host).filter(|_| !is_bind(name)) {
+        if let Some((node, _)) = self.node(host).filter(|_| !is_bind(name) || kind == "stamped") {
             Arc::make_mut(node).description.volumes.get_or_insert_default().push(copy);
         }
     }

@@ -67,6 +67,8 @@ fn binds_are_claimed_where_their_data_is() {
         ("a /s", "content /s n2, content /s here", "a@here", "W has content on here, n2"),
         ("a /s v", "content /s here, content /s n2, copy v n2", "a@n2", "W uses the path on n2"),
         ("a /s", "down n3", "", "W cannot ask n3"),
+        ("a ./x", "down n3, stamped /p/x n3", "a@n3", "W cannot ask n3"),
+        ("a ./x", "down n3, stamped /p/x n3, released /p/x n3", "a@here", "W cannot ask n3"),
         ("a /s", "runs n3 a /s, content /s here", "a@n3", "W has content on here"),
         ("a ./x", "runs n3 a ./x pin:n2", "a@n2", ""),
         (
