@@ -111,6 +111,10 @@ const EXCEPTION_PLANS: &[&str] = &[
     "swarm_accidents SEED=1088",
     // A node fails before it reports an image volume that replaces a removed one.
     "swarm_accidents SEED=6902347 FAULTS=0,1,2,3,4,7,8,9,10,11,12,13,14,16,17",
+    // A disk image brings a lost generation back after its node's first merge.
+    "swarm_accidents SEED=8800374 FAULTS=0,3,4,5,7,8,9,13,15,16,19,21",
+    // A held service runs on another node, and files on the deploying one refuse each deploy.
+    "swarm_accidents SEED=8800433",
     // A removed member waits for its reads to time out.
     "raft_churn SEED=660207",
 ];

@@ -459,7 +459,13 @@ impl World {
             let both = lost.as_ref().zip(self.copy_on(node, &name));
             let is_intact =
                 both.is_some_and(|(it, copy)| copy.content.starts_with(&it.copy.content));
-            if is_intact && self.reference.store.volume(&name).is_claimed_on(node) {
+            let record = self.reference.store.volume(&name);
+            // A disk image may bring the lost generation back only after the node's first merge.
+            let has_returned = self.has_diverged(node)
+                && self.data_history.volumes[&name].current.as_ref().is_some_and(|it| {
+                    it.node != node && it.copy.stamp.generation < record.lost_generation
+                });
+            if (is_intact || has_returned) && record.is_claimed_on(node) {
                 assert!(
                     !self.history_of(&name).is_chosen,
                     "invariant_a_merge_keeps_the_chosen_copy: {name} is on {node} again"

@@ -105,9 +105,19 @@ impl World {
         }
     }
 
-    /// A refusal asks the user to choose a copy, or to wait for a node.
+    /// A refusal asks the user to choose a copy, or to wait for a node. If only a deploy would end
+    /// the hold of a running service, the choice needs a `down` first.
     fn deploy(&mut self, name: &str, spec: ServiceSpec) -> Option<Command> {
-        self.up(vec![spec]).unwrap_or_else(|Refused| self.release_command(name))
+        let store = &self.reference.store;
+        let needs_down = self.services_on(name).iter().any(|service| {
+            hold_reason(service).is_some()
+                && store.tasks_of_service(service.id).any(|it| it.is_active() && it.is_assigned())
+        });
+        match self.up(vec![spec]) {
+            Ok(command) => command,
+            Err(Refused) if needs_down && !self.awaits_merge(name) => self.down(name),
+            Err(Refused) => self.release_command(name),
+        }
     }
 
     fn release_command(&mut self, name: &str) -> Option<Command> {
