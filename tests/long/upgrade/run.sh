@@ -223,7 +223,7 @@ finalize_upgrade() {
     return
   fi
   switch_to "$NEW" "${managers[@]:0:${#managers[@]}-1}"
-  assert_refused "upgrade skep on manager pi$last" on 1 upgrade --finalize
+  assert_refused "skep on manager pi$last" on 1 upgrade --finalize
   if [ "$old_level" = 1 ]; then
     enable_features_after_level_1
   else
@@ -251,7 +251,7 @@ has_level() { [ "$(api_of 1 /swarm | jq .FeatureLevel)" = "$1" ]; }
 enable_features_after_level_1() {
   local last=${managers[-1]}
   local service=(--name new --mode global --mount "type=bind,src=$swarm_dir/created,dst=/new,bind-create-src" nginx:local)
-  assert_refused "upgrade skep on manager pi$last" create 1 "${service[@]}"
+  assert_refused "skep on manager pi$last" create 1 "${service[@]}"
   switch_to "$NEW" "$last"
   assert_refused "skep upgrade --finalize" create "$last" "${service[@]}"
   prints "not stored below feature level" create "$last" --name early --replicas 0 --log-driver journald nginx:local ||
