@@ -461,10 +461,13 @@ impl World {
                 both.is_some_and(|(it, copy)| copy.content.starts_with(&it.copy.content));
             let record = self.reference.store.volume(&name);
             // A disk image may bring the lost generation back only after the node's first merge.
+            let has_lost_generation = |node| {
+                self.copy_on(node, &name).map(|it| it.stamp.generation >= record.lost_generation)
+            };
             let has_returned = self.has_diverged(node)
-                && self.data_history.volumes[&name].current.as_ref().is_some_and(|it| {
-                    it.node != node && it.copy.stamp.generation < record.lost_generation
-                });
+                && has_lost_generation(node) == Some(true)
+                && self.data_history.volumes[&name].node().and_then(has_lost_generation)
+                    == Some(false);
             if (is_intact || has_returned) && record.is_claimed_on(node) {
                 assert!(
                     !self.history_of(&name).is_chosen,
