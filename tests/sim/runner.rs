@@ -115,6 +115,8 @@ const EXCEPTION_PLANS: &[&str] = &[
     "swarm_accidents SEED=8800374 FAULTS=0,3,4,5,7,8,9,13,15,16,19,21",
     // A held service runs on another node, and files on the deploying one refuse each deploy.
     "swarm_accidents SEED=8800433",
+    // Another manager deploys again before the first task's node has reported its image volume.
+    "swarm_accidents SEED=8800479 FAULTS=",
     // A removed member waits for its reads to time out.
     "raft_churn SEED=660207",
 ];

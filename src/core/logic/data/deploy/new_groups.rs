@@ -13,6 +13,7 @@ use super::place::Placement;
 use super::service::Planned;
 use crate::base::id::NodeId;
 use crate::model::kind::ServiceKind;
+use crate::model::local_data::LABEL_PREFERRED_NODE;
 use crate::model::project_record::LEVEL as PROJECT_LEVEL;
 use crate::model::service::HOST_GATEWAY;
 use crate::model::volume::is_bind;
@@ -45,6 +46,14 @@ impl Placement<'_> {
             it.old.is_none() && it.new.is_single() && it.kind() == ServiceKind::Compose
         };
         self.is_open() && self.found.is_empty() && self.members.iter().all(is_new)
+    }
+
+    /// The node that an earlier deploy has chosen. It may have an image volume that it has yet to report.
+    fn earlier_choice(&self) -> Option<NodeId> {
+        let choice = |it: &&Planned<'_>| {
+            it.old.as_ref()?.spec().labels.get(LABEL_PREFERRED_NODE)?.parse().ok()
+        };
+        self.members.iter().find_map(choice)
     }
 
     fn has_new_volumes(&self) -> bool {
@@ -118,6 +127,7 @@ impl Planner<'_> {
                 is_local && *node == self.local,
                 settled,
                 possible,
+                placement.earlier_choice() == Some(*node),
             ))
         };
         let best = nodes.filter(|node| fits(placement, *node)).min_by_key(rank);

@@ -13,7 +13,9 @@ use crate::model::cluster::{Cluster, FEATURE_LEVEL};
 use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use crate::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use crate::model::engine::volume::{DataStatus, DataVersion};
-use crate::model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
+use crate::model::local_data::{
+    DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE, LABEL_PREFERRED_NODE,
+};
 use crate::model::network::HOST;
 use crate::model::node::{Availability, Node, NodeState};
 use crate::model::service::{
@@ -94,6 +96,9 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
             ["image", path] => context.image_volumes.push(path.into()),
             ["listed", path] => {
                 DataLabels { binds: vec![path.into()], ..<_>::default() }.write(&mut spec.labels)
+            }
+            ["prefers", name] => {
+                drop(spec.labels.insert(LABEL_PREFERRED_NODE.into(), node(name).id.to_string()))
             }
             ["pin", name] => {
                 drop(spec.labels.insert(LABEL_PINNED_NODE.into(), node(name).id.to_string()))

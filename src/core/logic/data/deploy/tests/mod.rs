@@ -479,6 +479,8 @@ fn compose_starts_new_services_where_the_user_expects_them() {
         ("a ./x", "drained here", "n2"),
         ("a host, b v", "runs n2 a host, runs n3 b v", "- -"),
         ("a host, b v", "level 10", "- -"),
+        // The node that another manager has chosen may not have reported the image's volume yet.
+        ("a image:/d", "runs n2 a prefers:n2", "n2"),
         // Single replicas without data follow, if they are new and fit.
         ("a v, b, c replicas:2, d stick", "claim v n2 a", "- n2 - -"),
         ("a, b", "", "- -"),
