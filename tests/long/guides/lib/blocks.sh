@@ -75,6 +75,7 @@ normalise_output() {
     s/\b[0-9a-z]{12,}\b/ID/g
     s/(Less than a|About a|[0-9.]+) ?(m?s|seconds?|minutes?|[kKM]?i?B)\b/AMOUNT/g
     s/ [0-9]+\.[0-9]+\.[0-9]+( |$)/ VERSION /g
+    s/^-{3,}$/---/
     s/ +/ /g; s/^ //; s/ $//'
 }
 
