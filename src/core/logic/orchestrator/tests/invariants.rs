@@ -56,7 +56,10 @@ impl Harness {
             assert!(reachable <= 1, "{reachable} desired in slot {slot:?}: {tasks:#?}");
             assert!(up_to_date().count() <= 2, "too many desired in slot {slot:?}: {tasks:#?}");
             let generations = old + up_to_date().count().min(1);
-            let overlap = starts_first || up_to_date().all(|task| task.desired == TaskState::Ready);
+            // A drain can meet the replacement of a lost task, which stays desired.
+            let is_drained = active().any(|task| handover::is_leaving(&tx, task));
+            let mut successors = up_to_date().filter(|task| !(is_drained && is_unreachable(task)));
+            let overlap = starts_first || successors.all(|task| task.desired == TaskState::Ready);
             assert!(
                 generations <= 1 || (overlap && old <= 1),
                 "old and new in slot {slot:?}: {tasks:#?}"
