@@ -68,6 +68,9 @@ board_off() {
   done
 }
 
+# Replaces the version in disks.sh, because board_off must remove a board's cgroups and its dirty limit.
+stop_services() { :; }
+
 stop_nodes() {
   local n
   stop_services
