@@ -320,7 +320,9 @@ pub(crate) fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
             match ctx.client.get_within::<Node>(&format!("/nodes/{}", swarm.node_id), 5) {
                 Ok(node) => node.spec.role == "worker",
                 Err(other) if other.code() == ErrorCode::NotManager => true,
-                Err(_) => return Err(error),
+                Err(_) if swarm.error.is_empty() => return Err(error),
+                // This names the unreachable managers, and `takeover`.
+                Err(_) => return Err(error.with_suffix(&format!("\n{}", swarm.error))),
             };
         if !is_demoted && swarm.managers > 1 {
             // Docker's text names only `--force`, which can cost the quorum.

@@ -59,6 +59,30 @@ fn commands_cannot_break_quorum() {
 }
 
 #[test]
+fn the_leader_of_two_managers_demotes_itself_and_leaves() {
+    let cluster = Cluster::swarm(&["manager"]);
+    let (leader, id) = (&cluster.nodes[0], cluster.id(0));
+    leader.wait("both managers vote", || {
+        leader.fails(&["leave"]).err.contains("leaves 1 managers out of 2").then_some(())
+    });
+
+    cluster.set_link(1, "down");
+    leader.wait("the refusal names a remedy for the lost quorum", || {
+        leader.fails(&["leave"]).err.contains("'skep takeover'").then_some(())
+    });
+    cluster.set_link(1, "up");
+    let leader = leader.wait("a leader is elected", || {
+        let status = leader.skep(&["node", "inspect", "-f", "{{.ManagerStatus.Leader}}", &id]);
+        (status.code == 0).then(|| usize::from(status.out.trim() != "true"))
+    });
+    cluster.wait_state(leader, 1 - leader, "ready");
+
+    cluster.nodes[leader].ok(&["node", "demote", &cluster.id(leader)]);
+    cluster.nodes[leader].ok(&["leave"]);
+    cluster.wait_state(1 - leader, leader, "down");
+}
+
+#[test]
 fn manager_without_a_leader_reports_local_info() {
     let mut cluster = Cluster::swarm(&["manager"]);
     cluster.nodes[1].kill_daemon();

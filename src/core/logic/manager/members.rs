@@ -10,10 +10,14 @@ use crate::base::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::{Now, Span};
 use crate::logic::raft::io::{MEMBERS_MAX, MemberChange, ProposeError};
-use crate::model::node::Role;
+use crate::model::node::{Node, Role};
 
 /// Retry delay for a change that is temporarily impossible.
 const MEMBERSHIP_RETRY_INTERVAL: Span = Span::from_secs(1);
+
+fn should_be_member(node: &Node) -> bool {
+    node.spec.role == Role::Manager && node.manager.is_some()
+}
 
 impl Manager {
     /// Proposes the next membership change, if one is needed and none is in progress.
@@ -27,10 +31,8 @@ impl Manager {
             return;
         }
         let nodes = self.leader.planned.nodes();
-        let desired: BTreeSet<NodeId> = nodes
-            .filter(|node| node.spec.role == Role::Manager && node.manager.is_some())
-            .map(|node| node.id)
-            .collect();
+        let desired: BTreeSet<NodeId> =
+            nodes.filter(|node| should_be_member(node)).map(|node| node.id).collect();
         let members = self.raft.members();
         let all: BTreeSet<NodeId> = members.voters.union(&members.learners).copied().collect();
         let caught_up = &self.leader.caught_up;
@@ -38,10 +40,12 @@ impl Manager {
         // At the member limit, a removal must come first.
         let mut new = desired.difference(&all).filter(|id| !self.is_too_old(**id));
         let add = new.next().filter(|_| all.len() < MEMBERS_MAX);
-        // Remove this manager last, so that the others keep a leader until then.
+        // Remove this manager last, so that the others keep a leader until then. Its demotion must
+        // commit first, or a sole remaining voter takes over before the command gets its reply.
         let me = self.config.node;
         let surplus = || all.difference(&desired);
-        let remove = surplus().find(|id| **id != me).or_else(|| surplus().next());
+        let own_removal = || surplus().next().filter(|_| self.is_demotion_committed());
+        let remove = surplus().find(|id| **id != me).or_else(own_removal);
         let change = promote
             .map(|id| MemberChange::Promote(*id))
             .or_else(|| add.map(|id| MemberChange::Add(*id)))
@@ -67,6 +71,11 @@ impl Manager {
                 | ProposeError::TooLarge(_),
             ) => self.leader.reconcile_members_at = Some(now.mono + MEMBERSHIP_RETRY_INTERVAL),
         }
+    }
+
+    /// Whether the committed store no longer wants this manager as a member.
+    pub(super) fn is_demotion_committed(&self) -> bool {
+        self.committed.node(self.config.node).is_none_or(|node| !should_be_member(node))
     }
 
     /// Whether a quorum of the remaining voters is reachable without this one.
@@ -166,6 +175,31 @@ mod tests {
         settle(&mut manager, inputs);
         let members = manager.raft.members();
         assert!(!members.contains(learner(100)) && members.contains(learner(114)), "{members:?}");
+    }
+
+    #[test]
+    fn a_leader_removes_itself_only_after_its_demotion_is_committed() {
+        let (mut manager, me) = (single_manager(), NodeId::new(7));
+        let acknowledge = |manager: &mut Manager| {
+            let append_ok = Body::AppendOk { index: manager.raft.last_index() };
+            let inputs = vec![peer_message(manager, 8, append_ok)];
+            settle(manager, inputs);
+        };
+        let inputs = add(&mut manager, 8);
+        settle(&mut manager, inputs);
+        let heartbeat_reply = peer_message(&manager, 8, Body::HeartbeatReply { read: 0 });
+        step(&mut manager, heartbeat_reply);
+        acknowledge(&mut manager);
+        acknowledge(&mut manager);
+        assert_eq!(manager.raft.members().voters.len(), 2);
+
+        let version = manager.store().node(me).unwrap().meta.version;
+        let command = Command::UpdateNode { id: me, version, spec: NodeSpec::default() };
+        let inputs = step(&mut manager, Input::Command { request: RequestId::new(1), command });
+        settle(&mut manager, inputs);
+        assert!(manager.raft.members().contains(me), "the demotion is not committed");
+        acknowledge(&mut manager);
+        assert!(!manager.raft.members().contains(me));
     }
 
     #[test]

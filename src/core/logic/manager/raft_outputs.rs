@@ -126,6 +126,9 @@ impl Manager {
                         self.committed.install(index, &proposal.entry, &proposal.applied);
                         self.publish_commit(index, &proposal.applied);
                         send_replies(proposal.waiting, &proposal.applied, out);
+                        if self.is_demotion_committed() {
+                            self.leader.reconcile_members_at = Some(Time(0));
+                        }
                     }
                     Some(InFlight { proposal: None, .. }) | None => self.apply(index, &data, out),
                 }
