@@ -124,7 +124,7 @@ upgrade_cluster() {
 deploy_on_usb() {
   open_guide two-machines
   save_block pi@pi1 /mnt/ssd/shop/compose.yaml 'image: postgres'
-  as pi@pi1 'cat >/mnt/ssd/shop/compose.override.yaml' <<<'services: {db: {ports: ["5432:5432"], healthcheck: {start_period: 5m}}}'
+  as pi@pi1 'cat >/mnt/ssd/shop/compose.override.yaml' <<<'services: {db: {ports: ["5432:5432"]}}'
   # Unlike the official image, the test's does not start as root to change the owner.
   as root@pi1 'install -d -o 999 /mnt/ssd/shop/data'
   run_block pi@pi1 'CREATE TABLE'
