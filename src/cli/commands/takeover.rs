@@ -84,8 +84,9 @@ fn fetch_plan(client: &Client, snapshot: &[u8]) -> Result<TakeoverPlan, CliError
 fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
     let mut lines = Vec::from_iter(plan.lost.iter().map(|node| match node.host_responds {
         true => format!(
-            "WARNING! {} is on, but its daemon is stopped or locked, and its services may still be \
-             running. Start or unlock the daemon instead, or switch the machine off.",
+            "WARNING! {} is on. Unless it has left the swarm, its daemon is stopped or locked, and \
+             its services may still be running: start or unlock the daemon instead, or switch the \
+             machine off.",
             node.name
         ),
         false => format!("{} does not respond. If it is only cut off, switch it off.", node.name),

@@ -1,6 +1,6 @@
 //! `volume release`: shows the copies of a volume or bind source, and gives up the claimed one.
 
-use super::standby;
+use super::{binds, standby};
 use crate::base::units::human_size_3;
 use crate::cli::args::volume::Release;
 use crate::cli::client::data::{self, Status};
@@ -31,6 +31,7 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     let to = args.to.as_deref().map(|node| find_target(&ctx.client, node)).transpose()?;
     let given_up = given_up(&copies, to.as_ref());
     if given_up.is_empty() && (to.is_none() || copies.is_empty()) {
+        binds::check_not_meant(name, &ctx.client.get("/skep/volumes")?)?;
         let flag = if is_bind(name) { "--binds" } else { "--cluster" };
         return Err(plain(format!(
             "no service has claimed a {subject}: 'skep volume ls {flag}' lists the claims"

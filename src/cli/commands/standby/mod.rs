@@ -120,6 +120,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
             && (node.is_empty() || [&standby.node_id, &standby.holder_id].contains(&&node))
     };
     let mut old = fetch(&ctx.client)?.into_iter().find(is_meant).unwrap_or_default().settings;
+    super::binds::check_not_meant(&name, &ctx.client.get("/skep/volumes")?)?;
     // A default maximum age follows a new interval.
     let default_age = Settings { max_age: None, ..Settings::from(&old) }.max_age().as_nanos();
     old.max_age.take_if(|it| *it == default_age);

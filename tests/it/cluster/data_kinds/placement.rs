@@ -41,7 +41,9 @@ fn configuration_follows_a_moved_service() {
     );
 
     site.put(PI1, "~/app/app.conf", "edited before the move");
-    assert!(format!("{:?}", site.fails("volume move data pi1")).contains("write ./data"));
+    for typo in ["volume move data pi1", "volume standby add data", "volume release data"] {
+        assert!(site.fails(typo).contains("write ./data"), "{typo}");
+    }
     site.run("volume move ./data pi1");
     assert_eq!(site.read("db", "/app.conf"), "edited before the move");
 }
