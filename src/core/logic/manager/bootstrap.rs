@@ -159,7 +159,8 @@ impl Manager {
         self.step(now, Input::Tick, out);
     }
 
-    /// Records the new epoch in the store and demotes all other managers.
+    /// Records the new epoch in the store and demotes all other managers. This node is the manager,
+    /// even if its demotion had begun before the quorum was lost.
     pub(super) fn record_new_epoch(&mut self, now: Now) {
         let planned = &self.leader.planned;
         let Some(cluster) = planned.cluster().filter(|it| it.epoch < self.raft.epoch()) else {
@@ -171,14 +172,17 @@ impl Manager {
         let members = self.raft.members();
         let is_sole = self.raft.is_sole_voter() && members.learners.is_empty();
         let me = self.config.node;
-        let other_nodes = planned.nodes().filter(|node| is_sole && node.id != me);
-        for node in
-            other_nodes.filter(|node| node.spec.role == Role::Manager || node.manager.is_some())
-        {
-            let mut node = node.as_ref().clone();
-            node.spec.role = Role::Worker;
-            node.manager = None;
-            changes.push(Change::Put(Object::Node(Box::new(node))));
+        for old in planned.nodes().filter(|_| is_sole) {
+            let (role, manager) = if old.id == me {
+                (Role::Manager, old.manager.clone())
+            } else {
+                (Role::Worker, None)
+            };
+            if old.spec.role != role || old.manager != manager {
+                let mut node = old.as_ref().clone();
+                (node.spec.role, node.manager) = (role, manager);
+                changes.push(Change::Put(Object::Node(Box::new(node))));
+            }
         }
         // A rejected write is retried, because the stored epoch then remains lower.
         self.write_internal(now, changes);

@@ -10,7 +10,7 @@ use crate::logic::{codec, fixture};
 use crate::model::cluster::BootstrapOptions;
 use crate::model::encoding::wire::HardState;
 use crate::model::entry::{self, Change};
-use crate::model::node::{Availability, NodeDescription, Role};
+use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
 use crate::model::object::Object;
 use crate::model::task::TaskState;
 
@@ -202,6 +202,25 @@ fn force_new_cluster_continues_alone_in_a_new_epoch() {
     harness.restart(harness.hard_state);
     assert_eq!((harness.voters()[0], harness.manager.raft.epoch()), (LOCAL_ID, 2));
     assert_eq!(harness.stored_epoch(), 2, "the epoch was committed before the restart");
+}
+
+#[test]
+fn force_new_cluster_cancels_the_demotion_of_the_survivor() {
+    let mut harness = Harness::new();
+    let id = NodeId::new(LOCAL_ID);
+    let version = harness.manager.store().node(id).unwrap().meta.version;
+    let command = Command::UpdateNode { id, version, spec: NodeSpec::default() };
+    harness.step(Input::Command { request: RequestId::new(30), command });
+    harness.ack_log(8);
+    assert_eq!(harness.role(LOCAL_ID), Role::Worker, "the demotion is committed");
+    harness.force_new_cluster();
+    assert_eq!(harness.voters(), [LOCAL_ID]);
+    assert_eq!(
+        [harness.role(7), harness.role(8), harness.role(9)],
+        [Role::Manager, Role::Worker, Role::Worker]
+    );
+    let survivor = harness.manager.store().node(id).unwrap();
+    assert_eq!(survivor.manager.as_deref(), Some("10.0.0.7:2377"));
 }
 
 #[test]
