@@ -103,7 +103,7 @@ impl Manager {
         let members = self.raft.members();
         let member = members.voters.contains(&id) || members.learners.contains(&id);
         // A lost manager keeps its role after a takeover, but is no longer a member.
-        let is_lost = node.manager.is_none() && self.node_state(id) == NodeState::Down;
+        let is_lost = node.manager.is_none() && self.node_state(id) != NodeState::Ready;
         if member || (node.spec.role == Role::Manager && !is_lost) {
             return Err(CommandError::Precondition(format!(
                 "rpc error: code = FailedPrecondition desc = node {id} is a cluster manager and is \

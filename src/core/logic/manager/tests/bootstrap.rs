@@ -10,7 +10,7 @@ use crate::logic::{codec, fixture};
 use crate::model::cluster::BootstrapOptions;
 use crate::model::encoding::wire::HardState;
 use crate::model::entry::{self, Change};
-use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
+use crate::model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::object::Object;
 use crate::model::task::TaskState;
 
@@ -221,6 +221,23 @@ fn force_new_cluster_cancels_the_demotion_of_the_survivor() {
     );
     let survivor = harness.manager.store().node(id).unwrap();
     assert_eq!(survivor.manager.as_deref(), Some("10.0.0.7:2377"));
+}
+
+#[test]
+fn a_lost_manager_can_be_removed_directly_after_a_takeover() {
+    let mut harness = Harness::new();
+    harness.force_new_cluster();
+    let id = NodeId::new(8);
+    let version = harness.manager.store().node(id).unwrap().meta.version;
+    let spec = NodeSpec { role: Role::Manager, ..NodeSpec::default() };
+    let command = Command::UpdateNode { id, version, spec };
+    harness.step(Input::Command { request: RequestId::new(30), command });
+    assert_eq!(harness.role(8), Role::Manager);
+    assert_eq!(harness.manager.node_state(id), NodeState::Unknown);
+    let (request, command) = (RequestId::new(31), Command::RemoveNode { id, force: false });
+    harness.step(Input::Command { request, command });
+    assert_eq!(harness.replies.last(), Some(&(request, Ok(None))));
+    assert!(harness.manager.store().node(id).is_none());
 }
 
 #[test]
