@@ -64,8 +64,8 @@ impl Manager {
                 return out.push(Output::Reply { request, reply });
             }
         }
-        if let Some(result) = self.committed.cached_result(request) {
-            return out.push(Output::Reply { request, reply: reply(result) });
+        if let Some(reply) = self.cached_reply(request) {
+            return out.push(Output::Reply { request, reply });
         }
         if self.leader.in_flight.attach_retry(request) {
             return;
@@ -75,6 +75,11 @@ impl Manager {
             Ok(Some(reply)) => out.push(Output::Reply { request, reply: Ok(reply) }),
             Err(error) => out.push(Output::Reply { request, reply: Err(error) }),
         }
+    }
+
+    /// The reply to a request that has been applied recently.
+    pub(crate) fn cached_reply(&self, request: RequestId) -> Option<Result<Reply, CommandError>> {
+        self.committed.cached_result(request).map(reply)
     }
 
     /// Validates a write against the planned store, and proposes it.

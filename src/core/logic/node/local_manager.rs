@@ -101,7 +101,7 @@ impl LocalManager {
                 if sender.is_some_and(|it| it.manager.is_some() || it.spec.role == Role::Manager) {
                     self.submit(request, command, Waiter::Manager, cx);
                 } else {
-                    self.proposals.refuse_sender(request, cx.out);
+                    self.proposals.refuse_sender(request, &self.state, cx.out);
                 }
             }
             // The other manager's leader hint is ignored.

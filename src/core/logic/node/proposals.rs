@@ -114,10 +114,20 @@ impl Proposals {
         Some(Input::Command { request, command })
     }
 
-    /// Refuses a command from a node that is no manager. If the command is already pending, it may
-    /// still take effect, so the node gets its result instead.
-    pub(super) fn refuse_sender(&self, request: RequestId, out: &mut Vec<Output>) {
-        out.extend((!self.pending.contains_key(&request)).then(|| refuse_non_manager(request)));
+    /// Refuses a command from a node that is no manager. If the node repeats a command from before
+    /// its demotion that is pending or applied, it gets that command's result instead.
+    pub(super) fn refuse_sender(
+        &self,
+        request: RequestId,
+        manager: &Manager,
+        out: &mut Vec<Output>,
+    ) {
+        if !self.pending.contains_key(&request) {
+            out.push(match manager.cached_reply(request) {
+                Some(reply) => respond(request, reply),
+                None => refuse_non_manager(request),
+            });
+        }
     }
 
     /// Handles a command's result. Returns it if the node itself proposed the command.

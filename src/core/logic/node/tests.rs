@@ -245,6 +245,21 @@ fn a_pending_command_is_not_refused_when_it_is_repeated() {
 }
 
 #[test]
+fn a_demoted_manager_gets_the_result_of_its_applied_command() {
+    let (mut test, request) = (Test::resealing(), RequestId::new(1));
+    let spec = Box::new(fixture::spec("web", "image", 1).validate().unwrap());
+    let command = Command::CreateService { spec };
+    for from in [ID, NodeId::new(2)] {
+        let out = test.step([Input::Forwarded { from, request, command: command.clone() }]);
+        let is_created = |it: &Output| {
+            use manager::io::{Output::Reply, Reply::Created};
+            matches!(it, Output::Manager(Reply { reply: Ok(Created { .. }), .. }))
+        };
+        assert!(out.iter().any(is_created), "{from}: {out:?}");
+    }
+}
+
+#[test]
 fn assignments_wait_for_the_recovery_of_tasks_unless_the_queue_overflows() {
     let for_worker = |input| Input::Worker(queue::Input::Worker(input));
     let recovered = vec![Input::Worker(queue::Input::Recovered(Vec::new()))];
