@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Upgrades a cluster from a released commit to this tree and rolls it back, node by node and under
 # load, with `skep upgrade`. No container may restart, no request may fail, no object may change.
+# `switch_node` has one exception for releases up to 0.6.0.
 #   usage: sudo tests/long/upgrade/run.sh [COMMIT[=BINARY]]…
 # The default is every released commit. BINARY replaces a debug build of its commit, and the
 # variable SKEP replaces one of this tree.
@@ -100,11 +101,12 @@ deploy() {
 
 request() { on_switch curl -sSf -m 20 --noproxy '*' -H 'Connection: close' "http://$1"; }
 
-# Prints one line per request until the file `stop` exists, for 30 minutes at most.
+# Prints one line per request until the file `stop` exists, for 30 minutes at most. curl itself
+# prints an HTTP error, which is its status 22.
 generate_load() {
   local deadline=$((SECONDS + 1800))
   while [ -d "$swarm_dir" ] && [ ! -e "$swarm_dir/stop" ] && [ $SECONDS -lt $deadline ]; do
-    request "10.9.1.$1:8080/?[1-20]" 2>&1 || echo "a request to pi$1 failed"
+    request "10.9.1.$1:8080/?[1-20]" 2>&1 || [ $? = 22 ] || echo "a request to pi$1 failed"
     sleep 0.02
   done
 }
@@ -134,10 +136,18 @@ state() {
 
 application_tasks() { api_of "$1" /tasks | jq '.[] | select(.Spec.Networks)'; }
 
+# Counts the requests for which `front` could not reach `web`.
+count_bad_gateways() { cat "$swarm_dir"/responses.* 2>/dev/null | grep -c 'error: 502$' || :; }
+
+# How many of those `switch_node` has accepted.
+accepted=0
+
 assert_undisturbed() {
+  local failures
   state >"$swarm_dir/state.now"
   diff -u "$swarm_dir/state" "$swarm_dir/state.now" || die "objects or containers changed"
-  ! grep -vx intact "$swarm_dir"/responses.* || die "requests failed"
+  failures=$(grep -vx intact "$swarm_dir"/responses.*) || return 0
+  [ "$(wc -l <<<"$failures")" = "$accepted" ] || die "requests failed: $failures"
 }
 
 prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
@@ -174,7 +184,18 @@ with_open_connection() {
   wait "$!" || :
 }
 
-switch_node() { say "pi$1: $(replace_binary "$1" "$2")"; }
+# Releases up to 0.6.0 recreate the nft table when they start, and so does an upgrade from 0.1.0. The
+# kernel refuses a connection between tasks during that transaction, which takes milliseconds.
+switch_node() {
+  local before refused
+  before=$(count_bad_gateways)
+  say "pi$1: $(replace_binary "$1" "$2")"
+  if [[ $old_level = 1 || ($old_level -le 6 && $2 = "$OLD") ]]; then
+    refused=$(($(count_bad_gateways) - before))
+    [ $refused -le ${#nodes[@]} ] || die "$refused requests failed while pi$1 recreated its nft table"
+    accepted=$((accepted + refused))
+  fi
+}
 
 # Installs a binary on nodes, one at a time, and uses the mixed cluster after each.
 switch_to() {
@@ -294,7 +315,7 @@ stop_load() {
   for n in "${nodes[@]}"; do
     [ "$(wc -l <"$swarm_dir/responses.$n")" -ge 100 ] || die "pi$n received almost no load"
   done
-  say "$(cat "$swarm_dir"/responses.* | wc -l) requests, none failed"
+  say "$(cat "$swarm_dir"/responses.* | wc -l) requests, $accepted failed"
 }
 
 # usage: rolling_upgrade AUTOLOCK ROLE…     Node 1 is a manager, and the last node the only worker.
