@@ -12,8 +12,8 @@ use super::service::Labels;
 use crate::base::id::ClusterId;
 
 /// The highest feature level that this release supports ([`super::encoding::schema`]).
-/// Levels up to 11 are released and frozen: an addition needs a higher one.
-pub const FEATURE_LEVEL: u32 = 12;
+/// Levels up to 12 are released and frozen: an addition needs a higher one.
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
