@@ -106,9 +106,6 @@ build() {
   done
   flags+=(${link[@]+"${link[@]}"} -C link-arg=-pie -C "link-arg=-Wl,-z,stack-size=$((1 << 20))")
   flags+=(-C "linker=$top/cross/linker.sh")
-  # LLVM moves repeated instruction sequences into shared functions. Each further pass finds sequences that contain
-  # the calls of the previous one.
-  [ "$target" != aarch64 ] || flags+=(-C llvm-args=-machine-outliner-reruns=2)
   # Programs for 32 bits end in 2038 but for this: the crate `libc` knows musl as it was before 1.2. The
   # standard library's own copy of it asks the environment.
   [[ $triple != arm* ]] || flags+=(--cfg=libc_unstable_musl_v1_2)

@@ -12,7 +12,7 @@ cd "$top"
 . tests/lib/machine.sh
 
 # The budget of the aarch64 file.
-BYTES_MAX=$((8 << 20))
+BYTES_MAX=$((9 << 20))
 # What ring and musl only enter where they have found the processor to have it, and what the unwinder has for others.
 DETECTED='neon|armv8|_hw$|_hw_|bsaes|vpaes|clmul|__a_(cas|barrier)_v7|VFPv3'
 
