@@ -57,6 +57,9 @@ pub struct Backup {
     /// stop the services meanwhile, so that all data shows one instant
     #[argh(switch)]
     pub stop: bool,
+    /// also save the pulled images, so that a restore needs no registry
+    #[argh(switch)]
+    pub with_images: bool,
     #[argh(positional)]
     pub folder: String,
 }

@@ -3,17 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use crate::archive::Backup;
-use crate::base::collections::BTreeMap;
 use crate::cli::args::compose_data::Backup as Args;
-use crate::cli::client::{Client, Payload, data, encode, nodes};
+use crate::cli::client::{Client, data, encode};
 use crate::cli::commands::compose::standby::resolve;
 use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
 use crate::cli::deploy::spec::{image_of, key_of};
 use crate::cli::error::{CliError, plain};
-use crate::cli::images::inspect;
 use crate::compose::project::Project;
-use crate::model::engine::image::ARCHIVE_SIZE_HEADER;
 use crate::model::engine::project::{LeftOut, ProjectFiles, ProjectGroup, ProjectState};
 use crate::model::engine::project_backup::SavedService;
 use crate::model::engine::service::ServiceSpec;
@@ -38,8 +34,6 @@ pub(super) struct Content {
     pub is_folder_data: bool,
     /// What the archive of the folder leaves out.
     pub skipped: Vec<PathBuf>,
-    /// Each image that no registry has, with a node that has it.
-    pub images: BTreeMap<String, Client>,
     pub left_out: Vec<LeftOut>,
     /// The binds whose originals are in the archive of the folder. `up` copies them to their nodes.
     configuration: Vec<String>,
@@ -222,41 +216,6 @@ impl Content {
         self.exports.extend(Some(export).filter(|it| !it.names.is_empty()));
         Ok(names)
     }
-
-    /// Adds the images that were built or loaded, or that their registries have dropped.
-    pub(super) fn add_images(
-        &mut self,
-        services: &[SavedService],
-        ctx: &mut Context,
-    ) -> Result<(), CliError> {
-        let nodes = nodes::reachable(&ctx.client)?;
-        for SavedService { image, .. } in services.iter().filter(|it| it.image.contains('@')) {
-            let found = nodes.iter().find_map(|node| Some((node, inspect(&node.client, image)?)));
-            let Some((node, found)) = found.filter(|_| !self.images.contains_key(image)) else {
-                continue;
-            };
-            let login = registry_auth::header_or_warn(ctx, image)?;
-            let look_up = || {
-                ctx.client
-                    .with_registry_auth(login.as_deref())
-                    .get_text(&format!("/distribution/{}/json", encode(image)))
-            };
-            if found.repo_digests.is_empty() || look_up().is_err_and(|it| it.is_not_found()) {
-                let response = node.client.stream("GET", &save_path(image), Payload::None)?;
-                let size = response
-                    .headers
-                    .get(ARCHIVE_SIZE_HEADER)
-                    .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-                self.bytes += size.unwrap_or(0);
-                self.images.insert(image.clone(), node.client.clone());
-            }
-        }
-        Ok(())
-    }
-}
-
-pub(super) fn save_path(image: &str) -> String {
-    format!("/images/get?names={}", encode(image))
 }
 
 /// A path, and the outdated copies that skep has set aside beside it.

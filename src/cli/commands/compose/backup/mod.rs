@@ -5,6 +5,7 @@
 //! content  decides what a backup contains
 //! restore  verifies a backup, asks, and imports its data and images
 //! files    unpacks the project's folder, and merges it into the current directory
+//! images   selects the images of a backup, and loads them
 //! folder   the backup's own folder
 //! ```
 //!
@@ -14,6 +15,7 @@
 mod content;
 mod files;
 mod folder;
+mod images;
 mod restore;
 mod save;
 

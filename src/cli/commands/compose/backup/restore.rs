@@ -8,17 +8,16 @@ use std::path::Path;
 
 use super::files::Staged;
 use super::folder::BackupFolder;
-use super::{failed, require_local};
+use super::{failed, images, require_local};
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose_data::Restore;
-use crate::cli::args::image::Load;
 use crate::cli::client::project::ProjectClient;
 use crate::cli::client::query::resolve_node;
 use crate::cli::client::{Payload, data, encode};
 use crate::cli::commands::standby::ask;
-use crate::cli::commands::{image, volume_archive};
-use crate::cli::context::{Context, Destination};
+use crate::cli::commands::volume_archive;
+use crate::cli::context::Context;
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::spec::stack_of;
@@ -26,12 +25,10 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::standby::explain_left_out;
 use crate::compose::project::{Project, resolve_path};
-use crate::compose::translate::default_image;
 use crate::model::engine::node::Node;
 use crate::model::engine::project::ProjectChange;
-use crate::model::engine::project_backup::{Manifest, SavedData, SavedService};
+use crate::model::engine::project_backup::{Manifest, SavedData};
 use crate::model::engine::volume::ClusterVolume;
-use crate::model::image::reference::strip_digest;
 use crate::model::local_data::{contains, overlaps};
 use crate::model::node::NodeState;
 use crate::model::volume::{argument, is_bind};
@@ -81,8 +78,9 @@ pub(in crate::cli::commands::compose) fn run(
         ask(&text, args.force, ctx)?;
     }
     let project = ProjectClient::new(&ctx.client, name, &[]);
-    let restored =
-        Vec::from_iter(manifest.services.iter().map(|it| renamed(it, &manifest.project, name)));
+    let restored = Vec::from_iter(
+        manifest.services.iter().map(|it| images::renamed(it, &manifest.project, name)),
+    );
     project.change(&ProjectChange {
         restoring: Some(backup.path.display().to_string()),
         ..<_>::default()
@@ -93,7 +91,7 @@ pub(in crate::cli::commands::compose) fn run(
         if manifest.is_folder_data {
             choose_copy(&directory.display().to_string(), "self", &cluster, progress)?;
         }
-        load_images(&manifest, &restored, &backup, progress)
+        images::load(&manifest, &restored, &backup, progress)
     });
     result.map_err(|it| {
         it.with_suffix("\nThe restore is incomplete. Fix the cause, and run it again.")
@@ -257,42 +255,6 @@ fn choose_copy(name: &str, node: &str, cluster: &Cluster, ctx: &Context) -> Resu
     let mut others = copies(cluster).filter(|it| it.name == name && it.node_id != node);
     if others.any(|it| it.claimed || (!is_bind(name) && !it.released)) {
         ctx.client.post_empty(&format!("/skep/volumes/{}/release?to={node}", encode(name)))?;
-    }
-    Ok(())
-}
-
-fn renamed(service: &SavedService, old: &str, new: &str) -> SavedService {
-    let [old, new] = [old, new].map(|project| default_image(project, &service.key));
-    match service.file_image == old {
-        true => SavedService {
-            image: service.image.replacen(&old, &new, 1),
-            file_image: new,
-            ..service.clone()
-        },
-        false => service.clone(),
-    }
-}
-
-fn load_images(
-    manifest: &Manifest,
-    restored: &[SavedService],
-    backup: &BackupFolder,
-    ctx: &mut Context,
-) -> Result<(), CliError> {
-    for archive in &manifest.images {
-        ctx.print_line(&format!("Loading image {}", escape::single_line(&archive.name)))?;
-        let input = Some(backup.path_of(archive).display().to_string());
-        image::load(&Load { input, quiet: true }, &mut ctx.redirected(Destination::Nowhere))?;
-        for (_, new) in
-            manifest.services.iter().zip(restored).filter(|it| it.0.image == archive.name)
-        {
-            let digest =
-                new.image.rsplit(':').next().and_then(|it| it.get(..12)).unwrap_or_default();
-            ctx.client.post_empty(&format!(
-                "/images/{digest}/tag?repo={}",
-                encode(strip_digest(&new.image))
-            ))?;
-        }
     }
     Ok(())
 }

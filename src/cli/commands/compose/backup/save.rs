@@ -4,8 +4,9 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use super::content::{Content, save_path, saved_service, source_of};
+use super::content::{Content, saved_service, source_of};
 use super::folder::{BackupFolder, absolute};
+use super::images::Images;
 use super::{failed, require_local};
 use crate::archive::{ArchiveError, Backup, copy_backup};
 use crate::base::escape;
@@ -80,7 +81,8 @@ pub(in crate::cli::commands::compose) fn run(
     }
     let target = absolute(&args.folder)?;
     let mut content = Content::new(args, name, &stored, &state, &target, ctx)?;
-    content.add_images(&services, ctx)?;
+    let images = Images::select(&services, args.with_images, ctx)?;
+    content.bytes += images.bytes;
     let is_lost = |name: &String| mounted.contains(&name) && content.lacks_volume(name);
     let mut folder = BackupFolder::create(target.clone(), name, content.bytes, &is_lost)?;
     content.warnings.iter().try_for_each(|it| ctx.print_error(&format!("WARNING: {it}")))?;
@@ -97,7 +99,7 @@ pub(in crate::cli::commands::compose) fn run(
     };
     let progress = &mut ctx.for_progress();
     let saved = signals::deferred(|is_interrupted| {
-        save_files(&content, &mut folder, &mut manifest, is_interrupted, progress)?;
+        save_files(&content, &images, &mut folder, &mut manifest, is_interrupted, progress)?;
         with_stopped(args.stop, &project, progress, &mut |ctx| {
             let file = project.file.as_ref().ok_or(CliError::Reported)?;
             save_data(&content, file, &mut folder, &mut manifest, is_interrupted, ctx)
@@ -157,6 +159,7 @@ fn announce(name: &str, ctx: &mut Context) -> Result<(), CliError> {
 /// Saves the project's folder and the images.
 fn save_files(
     content: &Content,
+    images: &Images,
     folder: &mut BackupFolder,
     manifest: &mut Manifest,
     is_interrupted: Interrupt<'_>,
@@ -179,12 +182,11 @@ fn save_files(
             copy(&mut &backup.trailer()[..], output)
         })?;
     }
-    for (image, node) in &content.images {
+    images.export(&mut |image, archive| {
         announce(image, ctx)?;
-        let mut body = node.stream("GET", &save_path(image), Payload::None)?.body;
-        manifest.images.push(folder.add(image, &mut |output| copy(&mut body, output))?);
-    }
-    Ok(())
+        manifest.images.push(folder.add(image, &mut |output| copy(&mut *archive, output))?);
+        Ok(())
+    })
 }
 
 fn save_data(
