@@ -15,7 +15,7 @@ use skep::model::cluster::FEATURE_LEVEL;
 
 use crate::backup::with_passphrase;
 use crate::cluster::Cluster;
-use crate::node::{Node, run_checked};
+use crate::node::{Node, SKEP, run_checked};
 use crate::readback::{assert_contains, update};
 
 const DATA_ROOT_0_1: &str = "tests/data/released/data-root-0.1.0.tar.gz";
@@ -42,6 +42,18 @@ const DATA_ROOT_0_8: &str = "tests/data/released/data-root-0.8.0.tar.gz";
 const STANDBY_ROOT_0_8: &str = "tests/data/released/standby-root-0.8.0.tar.gz";
 
 const BACKUP_0_8: &str = "tests/data/released/backup-0.8.0.skep";
+
+/// Has the same, and the records of two more projects. `blog` is down, and the tag of its image has
+/// moved since. `wiki` has a project standby.
+const DATA_ROOT_0_9: &str = "tests/data/released/data-root-0.9.0.tar.gz";
+
+const STANDBY_ROOT_0_9: &str = "tests/data/released/standby-root-0.9.0.tar.gz";
+
+const BACKUP_0_9: &str = "tests/data/released/backup-0.9.0.skep";
+
+/// The folder that `compose backup` wrote for `wiki`. The project has a volume, a bind, an env file
+/// outside its folder and a local image.
+const PROJECT_BACKUP_0_9: &str = "tests/data/released/project-backup-0.9.0.tar.gz";
 
 fn extract(archive: &str, dir: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
@@ -210,8 +222,16 @@ fn a_cluster_of_0_8_keeps_its_standby_and_its_history() {
     });
 }
 
-/// Starts a recorded manager and its worker, calls `check_manager`, and reads each restore point.
-fn assert_standby_is_intact(data_root: &str, standby_root: &str, check_manager: fn(&Node)) {
+#[test]
+fn a_cluster_of_0_9_keeps_its_standby_and_its_history() {
+    assert_standby_is_intact(DATA_ROOT_0_9, STANDBY_ROOT_0_9, |manager| {
+        assert_stack_is_intact(manager, "0.9.0", 17);
+        assert_eq!(stored_level::required(&manager.data_root()), 12, "a rollback is possible");
+    });
+}
+
+/// Runs `test` with a recorded manager and its worker.
+fn with_cluster(data_root: &str, standby_root: &str, test: impl FnOnce(&Node, &Node) + Send) {
     with_data_root(data_root, |manager| {
         let worker = Node::start_prepared(&[], |dir| extract(standby_root, dir));
         let cluster = Cluster::from_nodes(vec![manager, worker]);
@@ -219,13 +239,27 @@ fn assert_standby_is_intact(data_root: &str, standby_root: &str, check_manager: 
         for (node, address) in [(manager, "10.9.1.1/24"), (worker, "10.9.1.2/24")] {
             run_checked(node.command("ip").args(["address", "add", address, "dev", "eth0"]));
         }
+        test(manager, worker);
+    });
+}
+
+fn wait_for_current_standbys(manager: &Node) {
+    manager.wait("a round of each standby", || {
+        let standbys = manager.api("/skep/standbys");
+        let standbys = standbys.as_array().filter(|standbys| !standbys.is_empty())?;
+        let is_current =
+            |standby: &Value| standby["State"] == "current" && standby["LastRound"].is_object();
+        standbys.iter().all(is_current).then_some(())
+    });
+}
+
+/// Starts a recorded manager and its worker, calls `check_manager`, and reads each restore point.
+fn assert_standby_is_intact(data_root: &str, standby_root: &str, check_manager: fn(&Node)) {
+    with_cluster(data_root, standby_root, |manager, worker| {
         wait_for_day(manager, 3);
         check_manager(manager);
         manager.wait_running("kept_sidecar", 1);
-        manager.wait("a round", || {
-            let standby = &manager.api("/skep/standbys")[0];
-            (standby["State"] == "current" && standby["LastRound"].is_object()).then_some(())
-        });
+        wait_for_current_standbys(manager);
 
         let points = fs::read_to_string(manager.dir.join("points")).unwrap();
         let points: Vec<_> = points.lines().collect();
@@ -249,7 +283,7 @@ fn assert_standby_is_intact(data_root: &str, standby_root: &str, check_manager: 
 
 #[test]
 fn released_standbys_are_readable_without_their_manager() {
-    for standby_root in [STANDBY_ROOT_0_7, STANDBY_ROOT_0_8] {
+    for standby_root in [STANDBY_ROOT_0_7, STANDBY_ROOT_0_8, STANDBY_ROOT_0_9] {
         let node = Node::start_prepared(&[], |dir| extract(standby_root, dir));
         node.ok(&["volume", "restore", "--node", "self", "--into", "rescued", "kept_rows"]);
         assert_rows_of_day(&node, "rescued", 3);
@@ -259,9 +293,10 @@ fn released_standbys_are_readable_without_their_manager() {
 #[test]
 fn released_volume_archives_import() {
     let node = Node::start();
-    let archives: [(&str, &[u8]); 2] = [
+    let archives: [(&str, &[u8]); 3] = [
         ("rows7", include_bytes!("../data/released/volume-0.7.0.tar")),
         ("rows8", include_bytes!("../data/released/volume-0.8.0.tar")),
+        ("rows9", include_bytes!("../data/released/volume-0.9.0.tar")),
     ];
     for (volume, archive) in archives {
         assert_eq!(node.skep_with_input(&["volume", "import", volume], archive).code, 0);
@@ -335,11 +370,72 @@ fn an_unfinished_update_of_0_8_rolls_back_without_its_registry() {
     });
 }
 
+/// Runs a `compose` command that must succeed in a project's folder.
+fn compose_in(node: &Node, folder: &str, line: &str) {
+    let mut command = node.command(SKEP);
+    run_checked(command.current_dir(folder).arg("compose").args(line.split(' ')));
+}
+
+#[test]
+fn a_project_that_0_9_took_down_starts_its_recorded_image() {
+    with_data_root(DATA_ROOT_0_9, |node| {
+        node.wait("the service web", || node.get("127.0.0.1:8080"));
+        compose_in(&node, "/srv/project/blog", "up -d");
+        // The image that now has the tag exits at once.
+        let page = node.wait("the recorded image", || node.get("127.0.0.1:8085"));
+        assert_eq!(page, "posts of 0.9.0\n");
+    });
+}
+
+#[test]
+fn a_project_standby_of_0_9_covers_the_data_of_a_later_deploy() {
+    with_cluster(DATA_ROOT_0_9, STANDBY_ROOT_0_9, |manager, _worker| {
+        assert_wiki_is_intact(manager);
+        wait_for_current_standbys(manager);
+        let path = "/srv/project/wiki/compose.yaml";
+        let file = fs::read_to_string(path).unwrap();
+        let file = file.replace(r#"["articles:"#, r#"["drafts:/drafts", "articles:"#);
+        fs::write(path, file + "  drafts:\n").unwrap();
+        compose_in(manager, "/srv/project/wiki", "up -d");
+
+        let standby = &manager.api("/skep/project?name=wiki")["Standby"];
+        let expected = ["/srv/project/wiki/uploads", "wiki_articles", "wiki_drafts"];
+        let mut covered: Vec<String> = serde_json::from_value(standby["Covered"].clone()).unwrap();
+        covered.sort();
+        assert_eq!(covered, expected, "{standby}");
+    });
+}
+
+#[test]
+fn a_project_backup_of_0_9_restores_and_starts_on_a_new_machine() {
+    with_data_root(PROJECT_BACKUP_0_9, |node| {
+        node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
+        let folder = "/srv/project/wiki";
+        fs::create_dir_all(folder).unwrap();
+        compose_in(&node, folder, "restore --force /srv/project-backup");
+        compose_in(&node, folder, "up -d");
+        assert_wiki_is_intact(&node);
+        let env_file = fs::read_to_string("/srv/project/wiki.env").unwrap();
+        assert_eq!(env_file, "TITLE=wiki of 0.9.0\n");
+    });
+}
+
+/// Checks the volume, the bind and the environment of the project `wiki`.
+fn assert_wiki_is_intact(node: &Node) {
+    for (url, page) in [("127.0.0.1:8086", "article"), ("127.0.0.1:8086/uploads", "upload")] {
+        assert_eq!(node.wait(url, || node.get(url)), format!("{page} of 0.9.0\n"));
+    }
+    node.wait_running("wiki_web", 1);
+    let title = node.ok(&["exec", "wiki_web", "/busybox", "sh", "-c", "echo $TITLE"]);
+    assert_eq!(title, "wiki of 0.9.0");
+}
+
 #[test]
 fn released_backups_restore_their_objects() {
     assert_backup_restores(BACKUP_0_6, DATA_ROOT_0_6);
     assert_backup_restores(BACKUP_0_7, DATA_ROOT_0_7);
     assert_backup_restores(BACKUP_0_8, DATA_ROOT_0_8);
+    assert_backup_restores(BACKUP_0_9, DATA_ROOT_0_9);
 }
 
 fn assert_backup_restores(backup: &str, data_root: &str) {

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Records the data roots of a manager and its standby's node, the API's responses, a backup and a volume
-# archive with a released binary, for tests/it/released_data.rs. Then freezes them and the golden files
-# in tests/data/released/SHA256SUMS. Run it once per release; a recorded file never changes.
+# Records the data roots of a manager and its standby's node, the API's responses, a cluster backup, a
+# project backup and a volume archive with a released binary, for tests/it/released_data.rs. Then freezes
+# them and the golden files in tests/data/released/SHA256SUMS. Run it once per release, before the next
+# feature level has golden files. A recorded file never changes.
 #   usage: sudo SKEP=BINARY tests/long/upgrade/record-data-root.sh
 set -euo pipefail
 # shellcheck source=tests/long/lib/nodes.sh
@@ -125,9 +126,47 @@ shop up -d
 shop exec -T worker /busybox sh -c "echo 'layer of $version' >/note"
 shop exec -T app /busybox sh -c "echo 'orders of $version' >/pages/index.html"
 shop stop worker
+
+# A project that is down. Only its record names the image that it ran, because the tag moves next.
+mkdir "$project/blog"
+cat >"$project/blog/compose.yaml" <<'COMPOSE'
+services:
+  app:
+    image: 127.0.0.1:5000/app
+    ports: ["8085:80"]
+    volumes: ["posts:/pages", "/run/busybox:/busybox:ro"]
+volumes:
+  posts:
+COMPOSE
+blog() { on 1 compose -f "$project/blog/compose.yaml" "$@"; }
+blog up -d
+blog exec -T app /busybox sh -c "echo 'posts of $version' >/pages/index.html"
+blog down
+
 push_app 2 'exit 3'
 assert_refused "The new images stay" shop update --monitor 60
 registry_stop "$TMPDIR/registry"
+
+# A project with a volume, a bind, an env file outside its folder and an image that no registry has.
+# It gets a project standby and a project backup.
+mkdir -p "$project/wiki/uploads"
+echo "upload of $version" >"$project/wiki/uploads/index.html"
+echo "TITLE=wiki of $version" >"$project/wiki.env"
+cat >"$project/wiki/compose.yaml" <<'COMPOSE'
+services:
+  web:
+    image: site:1
+    pull_policy: never
+    restart: always
+    env_file: ../wiki.env
+    ports: ["8086:80"]
+    volumes: ["articles:/pages", "./uploads:/pages/uploads", "/run/busybox:/busybox:ro"]
+volumes:
+  articles:
+COMPOSE
+wiki() { on 1 compose -f "$project/wiki/compose.yaml" "$@"; }
+wiki up -d
+wiki exec -T web /busybox sh -c "echo 'article of $version' >/pages/index.html"
 
 on 2 join --token "$(on 1 join-token -q worker)" 10.9.1.1
 swarm_ready 2
@@ -145,6 +184,9 @@ for day in 1 2 3; do
 done
 on 1 volume history -q kept_rows | sort >"$node/points"
 on 1 volume export -o "$released/volume-$version.tar" kept_rows
+wiki standby add --node pi2 --interval 100h
+wiki backup "$node/project-backup"
+tar -C "$node" -czf "$released/project-backup-$version.tar.gz" project-backup
 cp -a "$project" "$node/project"
 
 printf hunter2 | on 1 secret create password -
@@ -160,6 +202,8 @@ record() { api_of 1 "$1" | jq --arg path "$1" "{(\$path): ($2)}"; }
   for name in db sidecar job; do record "/services/kept_$name" '{ID, Spec, Endpoint}'; done
   for name in worker app; do record "/services/shop_$name" '{ID, Spec}'; done
   record "/containers/$(shop ps --all --quiet worker)/json" '{Id, Name, State: (.State | {Status, ExitCode})}'
+  record /services/wiki_web '{ID, Spec}'
+  record '/skep/project?name=wiki' '{Folders: (.Folders | map({Path, Checksum})), Standby: (.Standby | {IsWanted, IDs, Covered})}'
   record /secrets/password .
   record /networks/back 'del(.Containers, .Peers)'
   record /volumes/pages 'del(.Mountpoint)'
