@@ -46,6 +46,10 @@ fn main() -> ExitCode {
         return skep::shim::init::run(raw);
     }
     let raw: Vec<OsString> = raw.collect();
+    // Like init, the hello server runs inside a container, and holds none of skep's secrets.
+    if raw.first().is_none_or(|subcommand| subcommand != "hello") {
+        disable_core_dumps();
+    }
     if let [subcommand, flag, ..] = raw.as_slice()
         && (flag == "--help" || flag == "-h")
         && let Some(usage) = usage(subcommand)
@@ -91,6 +95,16 @@ fn main() -> ExitCode {
                 run_demo: skep::demo::run,
             };
             cli::run(args, name == "docker", hooks)
+        }
+    }
+}
+
+fn disable_core_dumps() {
+    if let Err(error) = host::os::process::disable_core_dumps() {
+        let warning =
+            format!("WARNING: cannot disable core dumps, which may hold secrets: {error}");
+        if writeln!(std::io::stderr(), "{warning}").is_err() {
+            // The process has no other place to report this.
         }
     }
 }

@@ -30,6 +30,7 @@ mod compose_screens;
 mod compose_status;
 mod compose_update;
 mod config_file;
+mod core_dumps;
 mod crash_recovery;
 mod daemon_info;
 mod demo;

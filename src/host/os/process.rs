@@ -1,4 +1,4 @@
-//! Process helpers: pidfds, which are immune to PID reuse, and the open file limit.
+//! Process helpers: pidfds, which are immune to PID reuse, the open file limit and core dumps.
 
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -36,4 +36,15 @@ pub(crate) fn raise_nofile_limit() -> nix::Result<()> {
 #[must_use]
 pub(crate) fn nofile_hard_limit() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(FILES_HARD_DEFAULT, |(_, hard)| hard)
+}
+
+/// Prevents a core dump of this process and of its forks, because their memory may hold secrets.
+///
+/// A core limit of 0 would not do: the kernel ignores it if `core_pattern` is a pipe, and containers
+/// would inherit it. `execve` resets this flag, so runc and containers are not affected.
+///
+/// # Errors
+/// If a seccomp filter forbids the call.
+pub fn disable_core_dumps() -> nix::Result<()> {
+    nix::sys::prctl::set_dumpable(false)
 }
