@@ -5,7 +5,6 @@ mod platforms;
 
 use std::fs;
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -321,13 +320,15 @@ fn an_outage_that_has_ended_marks_no_digest() {
     project.ok("up -d");
     release(&project, "web", 2, "until test -e /crash; do sleep 0.1; done; sleep 1; exit 3");
     let child = spawn_update(&project);
-    cluster.set_link(1, "down");
-    cluster.wait_state(0, 1, "down");
-    // The update polls, so the outage must outlast one poll. One that takes over 3 s counts as an outage.
-    std::thread::sleep(Duration::from_secs(4));
-    cluster.set_link(1, "up");
-    cluster.wait_state(0, 1, "ready");
+    // The whole outage falls between two polls of the update.
+    let update = Pid::from_raw(child.id().try_into().unwrap());
+    kill(update, Signal::SIGSTOP).unwrap();
+    for (link, state) in [("down", "down"), ("up", "ready")] {
+        cluster.set_link(1, link);
+        cluster.wait_state(0, 1, state);
+    }
     project.node.wait_running("app_db", 1);
+    kill(update, Signal::SIGCONT).unwrap();
     project.ok("exec web touch /crash");
     let output = CommandOutput::from_output(child.wait_with_output().unwrap());
     assert!(output.code == 1 && output.err.contains("does not count as failed"), "{output:?}");

@@ -7,6 +7,7 @@
 //! updater   applies the plan, and rolls it back
 //! change    writes one service
 //! monitor   decides whether the new tasks work
+//! outages   records the outages that may explain a failure
 //! data      finds the services' data, creates restore points and restores them
 //! ```
 //!
@@ -17,6 +18,7 @@ mod change;
 mod data;
 mod images;
 mod monitor;
+mod outages;
 mod plan;
 mod repaired;
 mod updater;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::change::Change;
+use super::outages::Outages;
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose::Update;
@@ -42,9 +43,6 @@ const START_FAILURES_MAX: usize = 3;
 
 /// How long the previous images must work. Their dependents may be down meanwhile.
 const ROLLBACK_PERIOD_SECS: u64 = 5;
-
-/// A slower response has waited for the managers to reach each other.
-const QUORUM_DELAY: Duration = Duration::from_secs(3);
 
 /// How many lines of a failed task are printed.
 const LOG_LINES: u32 = 10;
@@ -96,8 +94,8 @@ pub(super) struct Monitor<'a> {
     services: Vec<Watched>,
     /// The service that made [`Self::wait`] fail.
     pub failed: Option<String>,
-    /// The services that may have lost a node or the network meanwhile.
-    pub disturbed: BTreeSet<String>,
+    /// `None` unless a failure may mark an image as failed.
+    pub outages: Option<Outages>,
 }
 
 impl<'a> Monitor<'a> {
@@ -110,7 +108,7 @@ impl<'a> Monitor<'a> {
             is_rollback: false,
             services: Vec::new(),
             failed: None,
-            disturbed: BTreeSet::new(),
+            outages: None,
         }
     }
 
@@ -135,12 +133,14 @@ impl<'a> Monitor<'a> {
 
     /// Waits until all added services work.
     pub(super) fn wait(&mut self, ctx: &mut Context) -> Result<(), CliError> {
-        let (start, mut has_errors) = (Instant::now(), false);
+        let start = Instant::now();
         loop {
             let is_late = start.elapsed().as_secs() >= self.timeout_secs;
-            let (sent, fetched) = (Instant::now(), Snapshot::fetch(&ctx.client, self.project));
-            has_errors |= fetched.is_err();
-            fetched.iter().for_each(|it| self.record_outages(it, has_errors, sent.elapsed()));
+            let sent = Instant::now();
+            let fetched = Snapshot::fetch(&ctx.client, self.project);
+            if let Some(outages) = &mut self.outages {
+                outages.record_poll(fetched.as_ref().ok(), sent.elapsed());
+            }
             match fetched {
                 Ok(snapshot) if self.step(&snapshot, is_late, ctx)? => return Ok(()),
                 // The daemon or the router may be restarting.
@@ -148,21 +148,6 @@ impl<'a> Monitor<'a> {
                 Ok(_) | Err(_) => {}
             }
             pause().or_else(|error| if self.is_rollback { Ok(()) } else { Err(error) })?;
-        }
-    }
-
-    fn record_outages(&mut self, snapshot: &Snapshot, has_errors: bool, delay: Duration) {
-        let tasks = || snapshot.tasks.iter().filter(|it| it.should_run() && !it.has_ended());
-        let is_spread =
-            BTreeSet::from_iter(tasks().map(|it| &it.node_id).filter(|it| !it.is_empty())).len()
-                > 1;
-        for service in &snapshot.services {
-            if has_errors
-                || (is_spread && delay > QUORUM_DELAY)
-                || tasks().any(|it| it.service_id == service.id && it.is_node_absent)
-            {
-                self.disturbed.insert(service.spec.name.clone());
-            }
         }
     }
 

@@ -5,8 +5,8 @@
 
 use super::change::{Change, Stage, edit, edit_labels};
 use super::monitor::{self, Monitor};
+use super::outages::Outages;
 use super::{choices, data, images, is_unfinished};
-use crate::base::collections::BTreeSet;
 use crate::cli::args::compose::Update;
 use crate::cli::attach::signals::INTERRUPTED;
 use crate::cli::context::Context;
@@ -62,10 +62,11 @@ impl<'a> Updater<'a> {
         self.check_cluster()?;
         monitor::handle_signals()?;
         let mut monitor = Monitor::new(self.project, self.args);
+        monitor.outages = Some(Outages::watch(&self.ctx.client)?);
         let Err(error) = self.apply(&mut monitor) else { return self.finish() };
         report(Err(error));
-        if let Some(name) = &monitor.failed {
-            report(self.record_failure(name, &monitor.disturbed));
+        if let (Some(name), Some(outages)) = (&monitor.failed, &mut monitor.outages) {
+            report(self.record_failure(name, outages));
         }
         report(self.recover());
         self.fail()
@@ -220,12 +221,12 @@ impl<'a> Updater<'a> {
     }
 
     /// Marks the service's new image as failed. If it has only restarted, marks its dependencies'.
-    fn record_failure(&mut self, name: &str, disturbed: &BTreeSet<String>) -> Result<(), CliError> {
+    fn record_failure(&mut self, name: &str, outages: &mut Outages) -> Result<(), CliError> {
         let Some(failed) = self.changes.iter().find(|change| change.name() == name) else {
             return Ok(());
         };
         report(monitor::print_log(&self.ctx, failed));
-        if !disturbed.is_disjoint(&failed.needs)
+        if outages.affect_any(&failed.needs)
             || !monitor::is_image_at_fault(&self.ctx.client, self.project, failed)?
         {
             return self.ctx.print_error(
