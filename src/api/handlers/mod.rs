@@ -170,7 +170,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::VolumeTransfer => Err(ApiError::invalid("this route needs a connection upgrade")),
         Route::Standbys => standby::list(engine, request),
         Route::StandbyAdd => standby::add(engine, request),
-        Route::StandbyRemove(id) => standby::remove(engine, id),
+        Route::StandbyRemove(id) => standby::remove(engine, id, request),
         Route::StandbyPromote(id) => standby::promote(engine, id, request),
         Route::StandbyRestore(id) => standby::restore(engine, id, request),
         Route::RestorePoints => standby::points(engine, request),

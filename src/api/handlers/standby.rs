@@ -19,7 +19,8 @@ use crate::model::engine::standby as json;
 use crate::model::engine::state::StandbyState;
 use crate::model::node::NodeState;
 use crate::model::standby::{
-    EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, Phase, Settings, Standby, StandbyCommand,
+    EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
+    Settings, Standby, StandbyCommand,
 };
 use crate::model::status::CANCELLED;
 use crate::model::update_labels::POINT_REQUEST;
@@ -108,9 +109,22 @@ pub(super) fn send_request(
     })
 }
 
-/// `DELETE /skep/standbys/{id}`.
-pub(super) fn remove(engine: &dyn Engine, id: &str) -> Result<Reply, ApiError> {
-    send(engine, StandbyCommand::Remove { id: number("the ID", id)? })
+/// `DELETE /skep/standbys/{id}`. `step` and `failed` describe the standby as the user has seen it. By
+/// default they describe it as this manager sees it now.
+pub(super) fn remove(
+    engine: &dyn Engine,
+    id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let (id, view) = (number("the ID", id)?, engine.view()?);
+    let observed = match request.query.text("step") {
+        "" => view.standbys.iter().find(|it| it.id == id).map(Standby::observed),
+        step => {
+            Some(Observed { step: number("step", step)?, has_failed: request.query.flag("failed") })
+        }
+    };
+    let is_supported = view.cluster.as_ref().is_some_and(|it| it.feature_level >= OBSERVED_LEVEL);
+    send(engine, StandbyCommand::Remove { id, observed: observed.filter(|_| is_supported) })
 }
 
 /// `POST /skep/standbys/{id}/promote`. Without `acceptLoss`, the last round has to succeed.
@@ -266,6 +280,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     let summary = status.last_round.map(|it| it.1);
     json::Standby {
         id: record.id.to_string(),
+        step: record.step.to_string(),
         name: record.name.clone(),
         data: record.copied.data.clone(),
         excluded: record.excluded.clone(),
@@ -301,6 +316,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         failover_obstacle: obstacle.unwrap_or_default().to_owned(),
         problem_kind: Some(status.problem_kind).filter(|_| !status.problem.is_empty()),
         problem: status.problem,
+        destination_problem: status.destination_problem,
         error_kind: record.error_kind.filter(|_| !record.error.is_empty()),
         error: record.error.clone(),
     }

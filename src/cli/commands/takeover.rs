@@ -13,6 +13,7 @@ use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
+use crate::cli::output::architecture::{self, Machine};
 use crate::cli::{json, tasks};
 use crate::model::engine::restore::{Promotion, RestoreStatus, TakeoverPlan};
 use crate::model::engine::service::Service;
@@ -102,7 +103,8 @@ fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
     } else if plan.promotions.is_empty() {
         lines.push("This node is the leader, and no standby is left to promote.".to_owned());
     }
-    for Promotion { data, node_name, time, shutdown_time, excluded, .. } in &plan.promotions {
+    for promotion in &plan.promotions {
+        let Promotion { data, node_name, time, shutdown_time, excluded, .. } = promotion;
         let loss = "Writes after its last round are lost.";
         let state = match (shutdown_time.as_str(), time.as_str()) {
             ("", "") => loss.to_owned(),
@@ -115,6 +117,10 @@ fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
         };
         lines.push(format!("{} continues from the copy on {node_name}. {state}", data.join(", ")));
         lines.extend(excluded.iter().map(|it| format!("That copy leaves out {it}.")));
+        lines.extend(architecture::warning(
+            Machine { name: &promotion.holder_name, architecture: &promotion.holder_architecture },
+            Machine { name: node_name, architecture: &promotion.node_architecture },
+        ));
     }
     lines.extend(plan.stranded.iter().map(|it| {
         format!(

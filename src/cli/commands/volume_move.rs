@@ -15,6 +15,7 @@ use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
 use crate::cli::deploy::spec::stack_of;
 use crate::cli::error::{CliError, plain};
+use crate::cli::output::architecture;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::text::capitalize;
@@ -59,6 +60,7 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
             binds::check_not_meant(volume, &ctx.client.get("/skep/volumes")?)?;
             let standbys = switchover::between(&ctx.client, args.from.as_deref(), Some(node))?;
             let standby = standbys.iter().find(|it| it.covers(volume));
+            confirm_architecture(volume, node, args, ctx)?;
             explain_group(volume, node, standby, args.force, ctx)?;
             if let Some(standby) = standby {
                 switchover::begin(standby, ctx)?.map_or(Ok(()), |it| Err(plain(it)))?;
@@ -91,6 +93,24 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
              volume move --list'",
         )),
     }
+}
+
+/// Warns if the target has another architecture than the data's node. On a terminal, asks too.
+fn confirm_architecture(
+    volume: &str,
+    to: &str,
+    args: &Move,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
+    let copies = volumes.into_iter().chain(binds).filter(|it| overlaps(&it.name, volume));
+    let holder = copies.max_by_key(|it| it.claimed).map(|it| it.node_id);
+    // The move itself reports an unknown node.
+    let id = |node| standby::node_id(&ctx.client, node).ok().flatten();
+    let nodes = id(args.from.as_deref()).or(holder).zip(id(Some(to)));
+    let warning = nodes.and_then(|(from, to)| architecture::between(&ctx.client, &from, &to));
+    let is_confirmed = args.force || !std::io::stdin().is_terminal();
+    warning.map_or(Ok(()), |it| standby::ask(&it, is_confirmed, ctx))
 }
 
 /// Warns of the services that depend on their node. On a terminal, asks before other binds move too.
@@ -188,7 +208,10 @@ impl Evacuation {
             }
             let volume = copy.name.clone();
             match start(VolumeMoveRequest { volume, from: from.clone(), to: to.clone() }, ctx) {
-                Ok(started) => moves.push(started),
+                Ok(started) => {
+                    architecture::warn(&from, &started.to, ctx)?;
+                    moves.push(started);
+                }
                 Err(CliError::Daemon { status: 409, message, .. }) => match refused
                     .iter()
                     .find(|it| it.0.covers(&copy.name) && !copy.services.is_empty())
@@ -268,6 +291,7 @@ fn switch_to_standbys(
         if let Some(reason) = switchover::begin(&standby, ctx)? {
             refused.push((standby, reason));
         } else {
+            architecture::warn(from, &standby.node_id, ctx)?;
             switchover::wait(&standby, ctx)?;
             switched.extend(standby.data);
         }

@@ -1,6 +1,7 @@
 //! Formats what commands print: tables, templates and progress lines.
 
 pub mod age;
+pub(crate) mod architecture;
 pub(crate) mod atomic_file;
 pub(crate) mod cause;
 pub mod format;

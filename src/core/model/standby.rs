@@ -35,6 +35,13 @@ pub(crate) const ERROR_KIND_LEVEL: u32 = 12;
 /// The feature level that [`Settings::start_alone_after`] needs.
 pub(crate) const START_ALONE_LEVEL: u32 = 12;
 
+/// The feature level that a node needs for [`NodeAction::CheckDestination`], and the cluster for
+/// [`FailureKind::Destination`].
+pub(crate) const DESTINATION_LEVEL: u32 = 13;
+
+/// The feature level from which a removal carries what the user has [`Observed`].
+pub const OBSERVED_LEVEL: u32 = 13;
+
 /// [`Settings::start_alone_after`] of a project's new standbys. It outlasts the boot of a router.
 pub(crate) const PROJECT_START_ALONE_AFTER: Span = Span::from_secs(300);
 
@@ -103,10 +110,17 @@ crate::named_enum! {
         Cancelled = "cancelled",
         /// The holder's disk is older than the copy, as after a card image was restored.
         OlderSource = "older-source",
+        /// The standby's node cannot put the copy where services would use it.
+        Destination = "destination",
     }
 }
 
 impl FailureKind {
+    /// The feature level from which the store keeps this kind.
+    pub(crate) const fn level(self) -> u32 {
+        if matches!(self, Self::Destination) { DESTINATION_LEVEL } else { ERROR_KIND_LEVEL }
+    }
+
     /// Whether only the user can decide which node's files are right.
     #[must_use]
     pub const fn needs_choice(self) -> bool {
@@ -201,6 +215,14 @@ pub enum Goal {
     Restore(u64),
 }
 
+/// The state of a standby in which the user has decided to remove it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Observed {
+    pub step: u64,
+    /// The standby had an [error](Standby::error). A publication fails without a new step.
+    pub has_failed: bool,
+}
+
 /// A command with a `step` is refused if the phase has changed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StandbyCommand {
@@ -218,6 +240,9 @@ pub enum StandbyCommand {
     },
     Remove {
         id: u64,
+        /// The removal is refused if the standby has changed since.
+        #[serde(with = "Since::<13>")]
+        observed: Option<Observed>,
     },
     Begin {
         id: u64,
@@ -286,6 +311,9 @@ pub enum NodeAction {
     ReuseFiles {
         written: u64,
     },
+    /// Refused unless the disks of the bind sources could take the present copy. Needs
+    /// [`DESTINATION_LEVEL`].
+    CheckDestination,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -501,6 +529,17 @@ impl Standby {
             (PromotionKind::Planned, Phase::Publishing) => node == self.copied.holder,
             (_, phase) => phase == Phase::Reversing && node == self.node,
         }
+    }
+
+    /// Whether a switchover would return to this node's files if its publication failed.
+    #[must_use]
+    pub fn may_roll_back_to(&self, node: NodeId) -> bool {
+        self.phase == Phase::Publishing && self.reuses_files_of(node)
+    }
+
+    #[must_use]
+    pub const fn observed(&self) -> Observed {
+        Observed { step: self.step, has_failed: !self.error.is_empty() }
     }
 
     /// Its state in the API.

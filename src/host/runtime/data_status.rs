@@ -90,10 +90,11 @@ pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeE
     // After the access, which triggers an automount.
     let file_system = mount_table::file_system_type(path).context("find the mount of", path)?;
     let is_network = NETWORK_TYPES.iter().any(|it| file_system == Path::new(it));
+    let file_system = file_system.to_string_lossy().into_owned();
     let Some(metadata) = metadata else {
         let is_broken = path.ancestors().any(|it| it.is_symlink() && !it.exists());
         let kind = if is_broken { KIND_BROKEN_LINK.to_owned() } else { String::new() };
-        return Ok(DataStatus { is_network, kind, ..<_>::default() });
+        return Ok(DataStatus { is_network, kind, file_system, ..<_>::default() });
     };
     let (kind, has_content) = match metadata.file_type() {
         kind if kind.is_dir() => {
@@ -114,6 +115,7 @@ pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeE
         kind: kind.to_owned(),
         is_network,
         size,
+        file_system,
         ..<_>::default()
     })
 }

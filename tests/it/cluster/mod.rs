@@ -17,6 +17,7 @@ use super::node::{Node, run_checked};
 use crate::budgets::time_budget;
 
 mod address_change;
+mod architectures;
 mod backup;
 mod cluster_view;
 mod compose;

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use crate::base::api_access::ApiAccess;
+use crate::base::collections::BTreeSet;
 use crate::base::units::human_size_3;
 use crate::cli::args::compose_data::Move;
 use crate::cli::client::query::resolve_node;
@@ -18,6 +19,7 @@ use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::spec::mounts;
 use crate::cli::error::{CliError, plain};
+use crate::cli::output::architecture;
 use crate::cli::tasks::{self, ObservedTask};
 use crate::model::engine::node::Node;
 use crate::model::engine::project::{ProjectChange, ProjectGroup, ProjectState};
@@ -77,6 +79,9 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
             .map_err(|it| refusal(it.to_string()))?;
         let services = describe_services(project, &groups, &restarted, to);
         lines.extend(data.into_iter().chain(services).chain(staying).map(|it| format!("  {it}")));
+        let sources = BTreeSet::from_iter(groups.iter().map(|it| &it.node_id));
+        lines
+            .extend(sources.iter().filter_map(|it| architecture::between(&ctx.client, it, &to.id)));
         ask(&lines.join("\n"), args.force, ctx)?;
     }
     for standby in &standbys {

@@ -88,7 +88,9 @@ fn add(
             "The project has no data yet. A deploy adds the standby when it has some.",
         )?;
     }
-    if !flags.detach {
+    if flags.detach {
+        added.iter().try_for_each(standby::check_promotable)?;
+    } else {
         wait_for_copies(&added, &state, ctx)?;
     }
     ctx.print_line(name)
@@ -111,6 +113,8 @@ fn wait_for_copies(
         data.retain(|name| standby.covers(name) || others().next().is_none());
         if standby.state == StandbyState::Incomplete || !data.iter().all(|it| standby.covers(it)) {
             standby::wait_for_copy(standby, &data, ctx)?;
+        } else {
+            standby::check_promotable(standby)?;
         }
     }
     Ok(())

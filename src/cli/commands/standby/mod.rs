@@ -19,6 +19,7 @@ use crate::cli::client::standbys::{PATH, fetch};
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
+use crate::cli::output::architecture;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::standby::{
     duration, explain_exclusions, explain_lease, names, warn_if_no_failover, warn_if_stalled,
@@ -137,6 +138,8 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     explain_exclusions(&added, ctx)?;
     if !args.flags.detach && added.state == StandbyState::Incomplete {
         wait_for_copy(&added, &[], ctx)?;
+    } else {
+        check_promotable(&added)?;
     }
     ctx.print_line(&name)
 }
@@ -151,6 +154,7 @@ pub(super) fn explain_added(
     if added.state != StandbyState::Incomplete {
         warn_if_stalled(added, ctx)?;
     }
+    architecture::warn(&added.holder_id, &added.node_id, ctx)?;
     warn_if_worker(added, ctx)?;
     warn_if_no_failover(added, ctx)?;
     if changes_delay && added.failover_obstacle.is_empty() {
@@ -205,12 +209,24 @@ pub(super) fn wait_for_copy(
         is_complete(it) || last_progress.get().elapsed() > PROBLEM_WAIT_MAX
     };
     let last = watch(standby, &is_done, ctx)?.ok_or_else(|| no_standby(&standby.name))?;
+    check_promotable(&last)?;
     if is_complete(&last) {
-        return Ok(());
+        return ctx.print_error(&format!("The copy on {} is complete.", last.node_name));
     }
     Err(plain(format!(
         "the first copy fails, and is being retried: {}",
         escape::single_line(&last.problem)
+    )))
+}
+
+/// Fails if the standby's node has found that it could not put the copy in its place.
+pub(super) fn check_promotable(standby: &Standby) -> Result<(), CliError> {
+    if standby.destination_problem.is_empty() {
+        return Ok(());
+    }
+    Err(plain(format!(
+        "the standby gets its rounds, but a promotion would fail: {}",
+        escape::single_line(&standby.destination_problem)
     )))
 }
 
@@ -252,7 +268,8 @@ pub(super) fn delete(standbys: &[Standby], force: bool, ctx: &mut Context) -> Re
         return Err(plain("the standby was not removed"));
     }
     for standby in standbys {
-        ctx.client.delete(&format!("{PATH}/{}", standby.id))?;
+        let (id, step, has_failed) = (&standby.id, &standby.step, !standby.error.is_empty());
+        ctx.client.delete(&format!("{PATH}/{id}?step={step}&failed={has_failed}"))?;
         if let Some(left) = watch(standby, &|it| !it.problem.is_empty(), ctx)? {
             ctx.print_error(&format!(
                 "The copy will be deleted later: {}",

@@ -5,6 +5,7 @@ use crate::base::escape;
 use crate::cli::args::standby::Promote;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
+use crate::cli::output::architecture;
 use crate::model::engine::node::Node;
 use crate::model::engine::standby::Standby;
 use crate::model::engine::state::StandbyState;
@@ -63,7 +64,7 @@ const fn may_lose_writes(kind: FailureKind, allow_damaged: bool) -> bool {
     match kind {
         FailureKind::Other | FailureKind::OutOfSpace | FailureKind::OlderSource => true,
         FailureKind::ContentMismatch => allow_damaged,
-        FailureKind::Cancelled => false,
+        FailureKind::Cancelled | FailureKind::Destination => false,
     }
 }
 
@@ -107,9 +108,10 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
     let age = standby
         .age
         .map_or_else(|| "of unknown age".to_owned(), |_| format!("{} old", age(&standby)));
-    let copy = format!("The copy of {} on {to} is {age}.", names(&standby));
+    let mut question = vec![format!("The copy of {} on {to} is {age}.", names(&standby)), effect];
+    question.extend(architecture::between(&ctx.client, &standby.holder_id, &standby.node_id));
     super::explain_exclusions(&standby, ctx)?;
-    ask(&format!("{copy}\n{effect}"), args.force, ctx)?;
+    ask(&question.join("\n"), args.force, ctx)?;
     // The leader may have found an old disk image while the question was open.
     let is_behind = |it: &Standby| it.id == standby.id && it.state == StandbyState::Behind;
     if !is_behind(&standby) && fetch(&ctx.client)?.iter().any(is_behind) {
@@ -121,7 +123,9 @@ pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Re
     let may_retry = args.force && loss == Loss::Refused;
     let mut failure = attempt(&standby, Some(loss), may_retry, ctx)?;
     if let Some(first) = &mut failure {
-        if is_damaged && first.kind != FailureKind::ContentMismatch {
+        let has_own_remedy =
+            matches!(first.kind, FailureKind::ContentMismatch | FailureKind::Destination);
+        if is_damaged && !has_own_remedy {
             *first = Failure { kind: standby.problem_kind(), cause: standby.problem.clone() };
         }
         if may_retry && may_lose_writes(first.kind, allow_damaged) {
@@ -170,15 +174,27 @@ pub(super) fn attempt(
             || (needs_holder && has_lost_holder())
     };
     let last = watch(standby, &is_done, ctx)?;
-    let is_promoted = |it: &Standby| it.name == standby.name && it.holder_id == standby.node_id;
-    if last.is_none() && fetch(&client)?.iter().any(is_promoted) {
+    // The standby gets a new ID when its promotion ends, and when a switchover rolls back.
+    let mut successors = if last.is_none() { fetch(&client)? } else { Vec::new() };
+    successors.retain(|it| it.name == standby.name);
+    if successors.iter().any(|it| it.holder_id == standby.node_id) {
         return Ok(None);
     }
+    let is_rolled_back = |it: &&Standby| it.node_id == standby.node_id && !it.error.is_empty();
+    if let Some(Standby { error, holder_name, .. }) = successors.iter().find(is_rolled_back) {
+        let cause = format!("{error}. The services continue on {holder_name}, with all their data");
+        return Ok(Some(Failure { kind: FailureKind::Destination, cause }));
+    }
     Ok(Some(match (refusal, last) {
-        (refusal, Some(it))
-            if !it.error.is_empty()
-                && (refusal.is_none() || it.state == StandbyState::Promoting) =>
-        {
+        (_, Some(it)) if !it.error.is_empty() && it.state == StandbyState::Promoting => {
+            let cause = format!(
+                "{}. The services wait, and the promotion continues by itself once {} can store the \
+                 files: remove that cause, or mount another disk in that place",
+                it.error, it.node_name
+            );
+            Failure { kind: FailureKind::Destination, cause }
+        }
+        (None, Some(it)) if !it.error.is_empty() => {
             Failure { kind: it.error_kind(), cause: it.error }
         }
         (Some(refusal), _) => Failure::other(refusal.to_string()),

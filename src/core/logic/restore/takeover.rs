@@ -145,12 +145,17 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
         is_manager: node.spec.role == Role::Manager,
         host_responds: presence.get(&node.id) == Some(&Presence::HostOnly),
     });
+    let architecture =
+        |id| store.node(id).map(|it| it.description.platform.arch.clone()).unwrap_or_default();
     let promotions = chosen.iter().map(|it| Promotion {
         id: it.id.to_string(),
         data: it.copied.data.clone(),
         excluded: it.excluded.clone(),
         node_id: it.node.to_string(),
         node_name: catalog.node_name(it.node),
+        node_architecture: architecture(it.node),
+        holder_name: catalog.node_name(holder(it)),
+        holder_architecture: architecture(holder(it)),
         ..Promotion::default()
     });
     TakeoverPlan {

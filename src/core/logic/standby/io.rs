@@ -83,4 +83,6 @@ pub struct Status {
     /// What keeps the copy from being current or usable.
     pub problem: String,
     pub problem_kind: FailureKind,
+    /// Why the standby's node could not put the copy in its place. It is part of the problem.
+    pub destination_problem: String,
 }

@@ -6,10 +6,12 @@
 //! ```text
 //! phase       tasks          claims    the coordinator's work
 //! Copying     on the holder  holder    a round in each interval, and before an image update
-//! Verifying   on the holder  holder    before a switchover: a round that compares all files
+//! Verifying   on the holder  holder    before a switchover: a round that compares all files;
+//!                                      checks the destinations
 //! Stopping    stop and wait  holder    waits for the tasks or their leases; a last round if possible;
 //!                                      checks the copy, or sends the holder the changes of a restore
-//! Publishing  wait           standby   turns the copy into volumes; the nodes then swap their roles
+//! Publishing  wait           standby   turns the copy into volumes; the nodes then swap their roles;
+//!                                      a switchover that fails here rolls back to the holder
 //! Reversing   on the holder  holder    after a switchover: gives the old holder the history, and has it
 //!                                      turn its files into the copy
 //! Restoring   wait           holder    has the holder apply those changes
@@ -26,11 +28,13 @@
 //! leader has confirmed the claim.
 
 pub(crate) mod candidates;
+mod destination;
 mod health;
 pub mod io;
 pub mod lease;
 pub(crate) mod plan;
 pub mod request;
+pub(crate) mod rollback;
 mod rounds;
 mod shutdown;
 mod tracker;

@@ -51,6 +51,8 @@ pub(crate) struct Plan {
     pub(crate) is_reported: bool,
     /// A task uses the data, or waits for it.
     pub(crate) is_needed: bool,
+    /// A switchover that is publishing can return to the old holder, if that is connected.
+    pub(crate) can_roll_back: bool,
 }
 
 impl Plan {
@@ -103,6 +105,7 @@ impl Plan {
                 .any(|service| store.tasks_of_service(service.id).any(|task| task.is_active())),
             images: services.iter().map(|it| image(it)).collect(),
             is_reported: damage.is_none(),
+            can_roll_back: super::rollback::is_possible(catalog, record),
             is_only_missing: source.is_none()
                 && !record.is_unconfirmed
                 && is_only_missing(catalog, &data, holder),

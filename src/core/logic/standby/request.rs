@@ -1,22 +1,26 @@
-//! Decides what a standby leaves out, and checks the space for the rest.
+//! Decides what a standby leaves out, and checks the disks for the rest.
 
 use super::candidates::{claimed_group, find};
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::units::bytes_size;
 use crate::logic::data::{Catalog, Group};
 use crate::model::engine::standby::StandbyRequest;
-use crate::model::engine::volume::{DataSize, DataStatus};
+use crate::model::engine::volume::{DataSize, DataStatus, FreeSpace};
 use crate::model::local_data::contains;
 use crate::model::standby::{
     EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
 };
-use crate::model::volume::{argument, describe};
+use crate::model::volume::{argument, describe, is_bind};
+
+/// The types of FAT, exFAT and NTFS, with their kernel and FUSE drivers.
+const WINDOWS_FILE_SYSTEMS: [&str; 6] = ["exfat", "fuseblk", "msdos", "ntfs", "ntfs3", "vfat"];
 
 /// The command for a request: what the standby leaves out, and a node with room for the rest.
 /// `measure` asks a node about a name. What a node cannot measure counts as small enough.
 ///
 /// # Errors
-/// If a path cannot be excluded, or if no node has room. The leader checks everything else.
+/// If a path cannot be excluded, or if no node has suitable disks. The leader checks everything else.
 pub fn add_command(
     catalog: &Catalog<'_>,
     request: &StandbyRequest,
@@ -49,12 +53,15 @@ pub fn add_command(
         added.extract_if(.., |it| can_exclude && in_file.contains(&&*it) && !is_wanted(it)),
     );
     added.retain(|root| existing.is_none_or(|it| !it.covers(root)));
+    let mut binds = Vec::new();
     for root in added {
-        let size = measure(holder, &root).and_then(|it| it.size).unwrap_or_default();
+        let source = measure(holder, &root).unwrap_or_default();
+        let size = source.size.clone().unwrap_or_default();
         if can_exclude && !is_wanted(&root) && is_left_out(catalog, &root, &size) {
             excluded.push(root);
         } else {
             needed = needed.saturating_add(size.bytes);
+            binds.extend(is_bind(&root).then_some((root, source)));
         }
     }
     let new = || find(catalog, &name, node, &excluded, &wanted).unwrap_or_default();
@@ -71,8 +78,13 @@ pub fn add_command(
             bytes_size(space)
         ))
         };
-    if let Some(refusal) = candidates.first().and_then(shortage) {
-        node = Some(candidates[1..].iter().find(|it| shortage(it).is_none()).ok_or(refusal)?.node);
+    let obstacle = |candidate: &Standby| {
+        let (host, measure) =
+            (catalog.node_name(candidate.node), |it: &str| measure(candidate.node, it));
+        shortage(candidate).or_else(|| check_destinations(&binds, &host, &measure).err())
+    };
+    if let Some(refusal) = candidates.first().and_then(obstacle) {
+        node = Some(candidates[1..].iter().find(|it| obstacle(it).is_none()).ok_or(refusal)?.node);
     }
     Ok(StandbyCommand::Add {
         name,
@@ -81,6 +93,41 @@ pub fn add_command(
         excluded: Some(excluded).filter(|it| *it != old),
         wanted,
     })
+}
+
+/// Fails if a promotion could not put these bind sources, with their status on the holder, on the
+/// disks of `host`. This saves a useless first copy. That node checks the copy itself later.
+fn check_destinations(
+    binds: &[(String, DataStatus)],
+    host: &str,
+    measure: &dyn Fn(&str) -> Option<DataStatus>,
+) -> Result<(), String> {
+    let is_windows = |status: &DataStatus| WINDOWS_FILE_SYSTEMS.contains(&&*status.file_system);
+    let mut totals = BTreeMap::<u64, u64>::new();
+    for (name, source) in binds {
+        let Some(target) = measure(name) else { continue };
+        if is_windows(&target) && !is_windows(source) && !source.file_system.is_empty() {
+            return Err(format!(
+                "the file system for {} on {host} ({}) does not keep the owners, modes and times of \
+                 its files: mount a disk with a Linux file system such as ext4 there",
+                describe(name),
+                target.file_system
+            ));
+        }
+        let Some(FreeSpace { device, bytes: free }) = target.free_space else { continue };
+        let total = totals.entry(device).or_default();
+        *total = total.saturating_add(source.size.as_ref().map_or(0, |it| it.bytes));
+        if *total > free {
+            return Err(format!(
+                "the disk for {} on {host} needs {}, but has only {} of space: free some, or mount \
+                 a larger disk there",
+                describe(name),
+                bytes_size(*total),
+                bytes_size(free)
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Whether a standby leaves out data of this size unless the user includes it.

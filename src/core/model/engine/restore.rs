@@ -79,6 +79,10 @@ engine! {
             time: String,
             /// When the holder shut down, if that copy has all its writes up to then.
             shutdown_time: String,
+            /// The lost node, and the architectures of the images that both nodes run.
+            holder_name: String,
+            holder_architecture: String,
+            node_architecture: String,
         }
     }
 

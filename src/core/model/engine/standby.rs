@@ -21,6 +21,8 @@ engine! {
             settings: StandbySettings,
         }
         omit {
+            /// Changes with each phase. A removal names the step that the user has seen.
+            step: String,
             /// The standby's node was removed from the swarm.
             node_removed: bool,
             /// The group's data that is not copied.
@@ -41,6 +43,8 @@ engine! {
             problem: String,
             /// An older leader sends neither kind, so use the methods of the same names.
             problem_kind: Option<FailureKind>,
+            /// Why the standby's node could not put the copy in its place. It is part of the problem.
+            destination_problem: String,
             /// How the last round found the changes within files: `hint` or `scan`.
             method: String,
             /// Why large files are scanned.
@@ -125,6 +129,7 @@ impl Standby {
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let state = match self.state {
+            StandbyState::Behind if self.can_copy && !self.destination_problem.is_empty() => "",
             StandbyState::Behind => "the copy is behind",
             StandbyState::Incomplete | StandbyState::Reversing => "the first copy is not complete",
             _ => "",

@@ -3,6 +3,7 @@
 //! A row of the table gets one cluster with a service for each of [`KINDS`]. It starts with the
 //! content `first` on pi1. Where a message names a remedy, the row runs the printed command.
 
+mod destinations;
 mod fixture;
 mod local_commands;
 mod old_card;

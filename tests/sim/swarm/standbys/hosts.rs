@@ -133,7 +133,7 @@ impl World {
         action: NodeAction,
     ) -> Result<(), Failure> {
         match action {
-            NodeAction::CheckDisk => self.check_writable(node),
+            NodeAction::CheckDisk | NodeAction::CheckDestination => self.check_writable(node),
             NodeAction::CheckCopy => self.check_copy(operation).map(drop),
             NodeAction::Publish => self.publish_copy(operation),
             NodeAction::PublishWithHistory => {
@@ -177,12 +177,17 @@ impl World {
         let Operation { step, standby, .. } = *operation;
         if self.take_replica(operation)?.promotion != Some(step) {
             let point = self.check_copy(operation)?;
-            self.check_publication(operation, &point);
+            self.check_destination(operation, 0)?;
+            // The old holder's tasks may have written since the rollback.
+            if !self.has_rolled_back(step) {
+                self.check_publication(operation, &point);
+            }
             let replica = self.take_replica(operation)?;
             (replica.promotion, replica.unpublished) = (Some(step), point.files);
         }
         self.check_writable(standby)?;
-        for name in &operation.data {
+        for (position, name) in operation.data.iter().enumerate() {
+            self.check_destination(operation, position)?;
             let Some(content) = self.take_replica(operation)?.unpublished.remove(name) else {
                 continue;
             };

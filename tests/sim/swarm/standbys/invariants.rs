@@ -167,6 +167,7 @@ impl World {
                         old.step,
                     );
                     self.switch_holder(old.phase, &new);
+                    self.record_publication(&new);
                 }
                 (_, Phase::Restoring) => {
                     let files = group.restores.remove(&old.step).expect("the changes were sent");
@@ -181,6 +182,9 @@ impl World {
                 (_, Phase::Removing) => self.count("removed standbys"),
                 (_, Phase::Stopping(_) | Phase::Verifying | Phase::Reversing) => {}
             }
+        }
+        for record in self.take_rollbacks() {
+            self.standbys.groups[group_of(&record.name)].holder = Some(record.copied.holder);
         }
     }
 

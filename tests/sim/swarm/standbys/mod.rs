@@ -3,7 +3,7 @@
 //! This file adds the scenario's faults. [`user`] sends the commands, [`operations`] carries the
 //! coordinator's operations to the [`hosts`], and [`invariants`] follows the data. [`leases`]
 //! checks that short outages stop no task. [`planned`] covers switchovers and shutdowns.
-//! [`alone`] is a scenario of its own, with two managers.
+//! [`rollback`] makes publications fail. [`alone`] is a scenario of its own, with two managers.
 
 pub(crate) mod alone;
 pub(super) mod hosts;
@@ -11,6 +11,7 @@ mod invariants;
 mod leases;
 pub(super) mod operations;
 mod planned;
+mod rollback;
 mod user;
 
 use std::ops::Range;
@@ -37,6 +38,8 @@ pub(crate) const REQUIRED_EVENTS: &[&str] = &[
     "failovers from a read-only disk",
     "promotions",
     "switchovers",
+    "switchovers that rolled back",
+    "rollbacks after a partial publication",
     "histories that outlasted a switchover",
     "last rounds before a shutdown",
     "takeovers with a second standby",
@@ -67,6 +70,7 @@ pub(super) struct Standbys {
     running: BTreeMap<(usize, u64, u64), bool>,
     groups: [invariants::Group; GROUPS.len()],
     leases: leases::Leases,
+    switchovers: rollback::Switchovers,
     /// The node that waits for its last rounds, and the serial number of its request.
     shutdown: Option<(NodeId, u64)>,
     /// When the volumes of a node are read-only. That happens once in a run.
@@ -108,7 +112,6 @@ impl World {
         // Only a task without a lease tries to resume on a holder that boots without a leader.
         let may_resume = node == record.copied.holder && record.settings.failover_after.is_none();
         match if may_resume && !self.rng.one_in(4) { 1 } else { self.rng.below(4) } {
-            0 if node == record.node && self.is_removing_a_standby() => {}
             0 => {
                 let time = self.standbys.read_only.entry(node).or_insert(self.now..self.now + span);
                 trace!(self.now, "{machine} is read-only during {time:?}");

@@ -34,7 +34,9 @@ impl World {
             }
             0..=2 if records.len() < 2 => self.add_standby(group),
             // A removal after a failed publication gives up the data.
-            3 if !self.standbys.read_only.contains_key(&record.node) => Some(remove(&record)),
+            3 if record.phase != Phase::Publishing || record.error.is_empty() => {
+                Some(remove(&record))
+            }
             4 | 5 => begin(Goal::Switchover),
             6 if record.id.is_multiple_of(2) => {
                 Some(Command::Standby(StandbyCommand::PromoteDamaged { id: record.id }))
@@ -162,12 +164,6 @@ impl World {
         })
     }
 
-    /// Whether a removal is on its way. If a publication failed meanwhile, it would give up the data.
-    pub(super) fn is_removing_a_standby(&self) -> bool {
-        let mut pending = self.clients.iter().filter_map(|it| it.current.as_ref());
-        pending.any(|it| matches!(it.command, Command::Standby(StandbyCommand::Remove { .. })))
-    }
-
     /// After the faults: promotes a standby whose holder was removed, or removes a useless one.
     pub(in crate::swarm) fn standby_remedy(&self) -> Option<Command> {
         let store = &self.reference.store;
@@ -193,6 +189,6 @@ impl World {
     }
 }
 
-const fn remove(record: &Standby) -> Command {
-    Command::Standby(StandbyCommand::Remove { id: record.id })
+fn remove(record: &Standby) -> Command {
+    Command::Standby(StandbyCommand::Remove { id: record.id, observed: Some(record.observed()) })
 }

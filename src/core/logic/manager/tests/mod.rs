@@ -32,6 +32,7 @@ mod networks;
 mod older_store;
 mod projects;
 mod standby;
+mod standby_destination;
 mod standby_lease;
 mod standby_planned;
 mod stopped;

@@ -65,7 +65,8 @@ impl Swarm {
     }
 
     fn remove_standby(&mut self) -> Result<(), String> {
-        self.execute(Command::Standby(StandbyCommand::Remove { id: self.standby().id }))
+        let id = self.standby().id;
+        self.execute(Command::Standby(StandbyCommand::Remove { id, observed: None }))
     }
 
     /// Runs a coordinator for some seconds. The nodes refuse only the action `refused`.

@@ -565,7 +565,7 @@ fn standby_commands() -> Vec<StandbyCommand> {
         standby_record(standby::Phase::Copying);
     let mut commands = vec![
         Add { name, node: Some(node), settings, excluded: None, wanted: Vec::new() },
-        Remove { id },
+        Remove { id, observed: None },
     ];
     commands.extend(GOALS.map(|goal| Begin { id, goal }));
     commands.extend(

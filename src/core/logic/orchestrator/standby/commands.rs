@@ -5,13 +5,13 @@ use crate::logic::data::Group;
 use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::logic::restore::hold_reason;
-use crate::logic::standby::candidates;
 use crate::logic::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
+use crate::logic::standby::{candidates, rollback};
 use crate::model::lease::Lease;
 use crate::model::node::NodeState;
 use crate::model::project_record::LEVEL as PROJECT_LEVEL;
 use crate::model::standby::{
-    ERROR_KIND_LEVEL, FailureKind, Freshness, Goal, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
+    FailureKind, Freshness, Goal, Observed, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
     STANDBYS_MAX, START_ALONE_LEVEL, Settings, Standby, StandbyCommand,
 };
 use crate::model::volume::describe;
@@ -28,7 +28,7 @@ pub(crate) fn execute(
     use StandbyCommand::{Abort, Add, Advance, Begin, PromoteDamaged, Remove, Update};
     let found = tx.data.standbys().iter().find(|it| match &command {
         Add { .. } => false,
-        Remove { id } | Begin { id, .. } | PromoteDamaged { id } => it.id == *id,
+        Remove { id, .. } | Begin { id, .. } | PromoteDamaged { id } => it.id == *id,
         Update { step, .. } | Advance { step } | Abort { step, .. } => it.step == *step,
     });
     let record = found.cloned().ok_or(CommandError::OutOfSequence);
@@ -37,7 +37,7 @@ pub(crate) fn execute(
             add(tx, &name, node, settings, excluded, wanted)
                 .map_err(|reason| format!("cannot add a standby for {}: {reason}", describe(&name)))
         }
-        Remove { .. } => remove(tx, record?),
+        Remove { observed, .. } => remove(tx, record?, observed),
         Begin { goal, .. } => {
             begin(tx, Standby { promotion: PromotionKind::Plain, ..record? }, goal)
         }
@@ -122,7 +122,18 @@ fn change_settings(
     })
 }
 
-fn remove(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
+fn remove(
+    tx: &mut Transaction<'_>,
+    record: Standby,
+    observed: Option<Observed>,
+) -> Result<(), String> {
+    if record.phase != Phase::Removing && observed.is_some_and(|it| it != record.observed()) {
+        return Err(format!(
+            "the standby has changed since the removal was requested, and is now {}: see 'skep \
+             volume standby ls', and run the command again",
+            record.state()
+        ));
+    }
     match record.phase {
         Phase::Restoring => Err("a restore is changing the files, and only the standby has a complete copy: wait for the restore, or promote the standby".to_owned()),
         Phase::Publishing if record.error.is_empty() => Err(format!(
@@ -279,8 +290,7 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
     let (from, to) = (record.copied.holder, record.node);
     shorten_expired_leases(tx, &record);
     let (step, host) = (next_step(tx), tx.data.node_name(to));
-    let mut excluded = Group::on_node(&tx.data, &record.named_data(), from).names;
-    excluded.retain(|name| record.excludes(name) && !record.covers(name));
+    let excluded = excluded_data(tx, &record, from);
     tx.data.switch(&record.copied.data, from, to, Some(step));
     excluded.iter().for_each(|name| tx.data.edit(name).transfer(from, to, &host));
     if record.phase == Phase::Stopping(Goal::Promotion) {
@@ -292,6 +302,32 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
     let twins = Vec::from_iter(tx.data.standbys().iter().filter(is_twin).cloned());
     twins.into_iter().try_for_each(|it| put(tx, Standby { phase: Phase::Removing, ..it }))?;
     enter(tx, record, Phase::Publishing)
+}
+
+/// The data of the group on this node that the standby leaves out.
+fn excluded_data(tx: &Transaction<'_>, record: &Standby, node: NodeId) -> Vec<String> {
+    let mut excluded = Group::on_node(&tx.data, &record.named_data(), node).names;
+    excluded.retain(|name| record.excludes(name) && !record.covers(name));
+    excluded
+}
+
+/// Undoes [`switch_claims`], as [`rollback`] describes.
+fn roll_back(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> {
+    let (holder, host) = (record.copied.holder, tx.data.node_name(record.copied.holder));
+    let excluded = excluded_data(tx, &record, record.node);
+    tx.data.switch(&record.copied.data, record.node, holder, None);
+    excluded.iter().for_each(|name| tx.data.edit(name).transfer(record.node, holder, &host));
+    for name in record.copied.data.iter().chain(&excluded) {
+        let volume = tx.data.edit(name);
+        if let Some(claimed) = volume.copies.get(&holder).copied().filter(|it| it.stamp.id != 0) {
+            volume.issue_generation(holder, claimed.stamp);
+        }
+    }
+    tx.set_standby(record.id, None);
+    record.id = next_step(tx);
+    // The publication may have taken files from the copy. If not, the next round keeps the history.
+    record.copied.freshness = Freshness::Incomplete;
+    enter(tx, record, Phase::Copying)
 }
 
 /// Records that the extended leases on the holder have expired. A leader that has never reached
@@ -313,7 +349,10 @@ fn abort(
     mut error: String,
 ) -> Result<(), String> {
     error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
-    record.error_kind = tx.data.has_level(ERROR_KIND_LEVEL, &[]).then_some(kind);
+    record.error_kind = tx.data.has_level(kind.level(), &[]).then_some(kind);
+    if rollback::is_possible(&tx.data, &record) && check_ready(tx, record.copied.holder).is_ok() {
+        return roll_back(tx, Standby { error, ..record });
+    }
     match record.phase {
         // The claims have switched, so the phase continues. The error lets the user end it.
         Phase::Publishing if tx.store.node(record.node).is_some() => {

@@ -95,8 +95,13 @@ pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
     // such a claim afterwards, so it must not stop tasks either.
     record.drop_claims(|claim| tx.data.is_remote(claim.node, name) && moving.is_none());
     let old = record.clone();
-    // An aborted move returns the claims to the source's copy.
-    record.forget_copies(|id| !old.is_claimed_on(id) && moving.is_none_or(|it| it.from != id));
+    // An aborted move or switchover returns the claims to the source's copy.
+    let may_return_to = |id: NodeId| {
+        let mut switchovers = tx.data.standbys().iter().filter(|it| it.may_roll_back_to(id));
+        moving.is_some_and(|it| it.from == id)
+            || switchovers.any(|it| it.covers(name) || it.excludes(name))
+    };
+    record.forget_copies(|id| !old.is_claimed_on(id) && !may_return_to(id));
     let confirmed = old.claims.iter().filter(|claim| claim.provisional.is_none());
     for node in confirmed.filter_map(|claim| tx.store.node(claim.node)) {
         let is_arriving = moving.is_some_and(|it| it.to == node.id && it.phase != Phase::Published);

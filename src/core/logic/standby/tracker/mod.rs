@@ -3,6 +3,7 @@
 mod planned;
 
 use super::Context;
+use super::destination::{self, Destination};
 use super::health::{Health, RECHECK_INTERVAL};
 use super::io::{Action, Operation, Output, Status};
 use super::plan::{Plan, node_name};
@@ -23,7 +24,7 @@ use crate::model::volume_move::EPOCH_SHIFT;
 /// The delay before a failed job or a refused command is repeated.
 const RETRY_DELAY: Span = Span::from_secs(1);
 
-/// How long `Stopping` waits for a node or repeats a failed job, and waits for tasks, before it
+/// How long a promotion waits for a node or repeats a failed job, and waits for tasks, before it
 /// aborts.
 const OUTAGE_MAX: Span = Span::from_secs(30);
 const STOP_TIMEOUT: Span = Span::from_secs(600);
@@ -48,13 +49,14 @@ pub(super) struct Tracker {
     is_proposing: bool,
     retry_at: Time,
     phase_since: Time,
-    /// Since when `Stopping` has made no progress.
+    /// Since when the phase has made no progress.
     stalled_since: Option<Time>,
     /// When the job of `Publishing` succeeded.
     published_at: Option<Time>,
     /// Why a node has refused to copy the history.
     history_error: Option<String>,
     health: Health,
+    destination: Destination,
     /// Why no job can start, or why the last one of a phase other than `Copying` failed.
     waiting: Option<String>,
 }
@@ -75,6 +77,7 @@ impl Tracker {
             published_at: None,
             history_error: None,
             health: Health::default(),
+            destination: Destination::default(),
             waiting: None,
         }
     }
@@ -160,8 +163,12 @@ impl Tracker {
     fn supervise(&mut self, cx: &mut Context<'_>) {
         let Standby { id, step, node, settings, .. } = self.record;
         let failed_since = self.health.failed_since();
-        let copied =
+        let mut copied =
             self.rounds.copied(&self.record, &self.plan, failed_since, self.waiting.is_some(), cx);
+        if destination::is_supported(node, cx) {
+            let recorded = self.record.copied.freshness;
+            copied.freshness = self.destination.limit(copied.freshness, recorded);
+        }
         if copied != self.record.copied {
             return self.propose(StandbyCommand::Update { step, copied }, cx);
         }
@@ -213,6 +220,8 @@ impl Tracker {
         (self.waiting, self.published_at) = (Some(error.clone()), None);
         if cx.leader.store().node(node).is_none() {
             self.abort(FailureKind::Other, error, cx);
+        } else if self.can_roll_back(cx) {
+            self.stall(error, cx);
         }
         Vec::new()
     }
@@ -230,7 +239,22 @@ impl Tracker {
         if job.is_empty() && self.health.take_recheck(interval, cx) {
             job.push(Action::OnHolder(NodeAction::CheckDisk));
         }
+        let Some(check) = self.destination_check(cx) else { return job };
+        if let Some(round) = job.iter().position(|it| matches!(it, Action::Round(_))) {
+            job.insert(round + 1, check);
+        } else if job.is_empty()
+            && absence(self.record.node, cx).is_none()
+            && self.destination.take_recheck(settings.interval, self.waiting.is_some(), cx)
+        {
+            job.push(check);
+        }
         job
+    }
+
+    /// `None` if the standby's node runs a release without the check.
+    fn destination_check(&self, cx: &Context<'_>) -> Option<Action> {
+        destination::is_supported(self.record.node, cx)
+            .then_some(Action::OnStandby(NodeAction::CheckDestination))
     }
 
     /// The job of `Stopping`. Empty while a task may still write.
@@ -274,7 +298,9 @@ impl Tracker {
         let round = obstacle
             .is_none()
             .then(|| self.rounds.begin(&self.record, &self.record.copied, reason, cx));
-        round.into_iter().chain(self.accept_damage()).chain([last]).collect()
+        // A check that follows the last round sees what the services wrote as they stopped.
+        let check = self.destination_check(cx).filter(|_| !matches!(goal, Goal::Restore(_)));
+        round.into_iter().chain(self.accept_damage()).chain([last]).chain(check).collect()
     }
 
     fn accept_damage(&self) -> Option<Action> {
@@ -290,7 +316,7 @@ impl Tracker {
             return;
         }
         let (now, step) = (cx.now.mono, self.record.step);
-        let (refuser, kind) = match result {
+        let (refuser, mut kind) = match result {
             Err(Failure::Refused(node, kind, _)) => (Some(*node), *kind),
             _ => (None, FailureKind::Other),
         };
@@ -312,9 +338,17 @@ impl Tracker {
                 let copied = Copied { freshness: Freshness::Behind, ..self.record.copied.clone() };
                 self.propose(StandbyCommand::Update { step, copied }, cx);
             }
+            Action::OnStandby(NodeAction::CheckDestination) if is_refused || result.is_ok() => {
+                self.destination.set_result(now, result.clone().err());
+                kind = FailureKind::Destination;
+            }
+            Action::OnStandby(NodeAction::PublishWithHistory) => kind = FailureKind::Destination,
             Action::Prefetch(image) => self.rounds.end_fetch(now, image, result.clone().err()),
             Action::Round(_) => {
                 self.rounds.end(now, &self.record, result.clone(), kind);
+                if result.is_ok() {
+                    self.destination.invalidate();
+                }
                 // The last round finishes a comparison that could not pause the services, for example.
                 let is_postponed = self.record.phase == Phase::Verifying
                     && is_refused
@@ -347,14 +381,36 @@ impl Tracker {
                     Phase::Verifying | Phase::Stopping(_) | Phase::Restoring if is_refused => {
                         self.abort(kind, error, cx)
                     }
-                    Phase::Publishing if is_refused && self.record.error.is_empty() => {
-                        self.abort(kind, error, cx)
+                    Phase::Publishing => {
+                        self.handle_failed_publication(is_refused, kind, error, cx)
                     }
                     Phase::Verifying | Phase::Stopping(_) => self.stall(error, cx),
                     _ => self.waiting = Some(error),
                 }
             }
         }
+    }
+
+    /// Rolls a switchover back. Any other promotion records its first refusal, and keeps trying.
+    fn handle_failed_publication(
+        &mut self,
+        is_refused: bool,
+        kind: FailureKind,
+        error: String,
+        cx: &mut Context<'_>,
+    ) {
+        let can_roll_back = self.can_roll_back(cx);
+        if is_refused && (can_roll_back || self.record.error.is_empty()) {
+            self.abort(kind, error, cx);
+        } else if can_roll_back {
+            self.stall(error, cx);
+        } else {
+            self.waiting = Some(error);
+        }
+    }
+
+    fn can_roll_back(&self, cx: &Context<'_>) -> bool {
+        self.plan.can_roll_back && absence(self.record.copied.holder, cx).is_none()
     }
 
     /// A refusal needs no handling: the next step follows from the store.
@@ -377,12 +433,15 @@ impl Tracker {
                 .filter(|_| self.waiting.is_some() && self.rounds.conflict.is_some()),
         );
         let can_copy = problems.is_empty();
+        let destination_problem =
+            self.destination.problem().filter(|_| self.record.phase == Phase::Copying);
         if self.record.phase == Phase::Copying {
             let is_automatic = self.record.settings.failover_after.is_some()
                 && self.record.copied.freshness != Freshness::Incomplete;
             let failover = self.plan.failover_problem(&self.record).filter(|_| is_automatic);
             let failover = failover.map(|it| format!("no automatic failover, because {it}"));
-            problems.extend(self.plan.promotion_problem.clone().or(failover));
+            let unusable = destination_problem.map(|it| format!("a promotion would fail: {it}"));
+            problems.extend(self.plan.promotion_problem.clone().or(unusable).or(failover));
             problems.dedup();
             problems.extend(self.rounds.image_error());
         }
@@ -398,6 +457,7 @@ impl Tracker {
             kill_after: self.plan.leases.iter().map(|it| it.kill_after()).max(),
             problem: problems.join("; "),
             problem_kind: self.rounds.conflict.unwrap_or_default(),
+            destination_problem: destination_problem.cloned().unwrap_or_default(),
         }
     }
 

@@ -17,7 +17,10 @@ impl Tracker {
             return Vec::new();
         }
         let round = self.rounds.begin(&self.record, &self.plan.wanted, Reason::Interval, cx);
-        vec![Action::OnStandby(NodeAction::RequireComparison), round]
+        let comparison = [Action::OnStandby(NodeAction::RequireComparison), round];
+        // The first check saves the user a long comparison. The second has the copy's present size.
+        let check = self.destination_check(cx);
+        check.clone().into_iter().chain(comparison).chain(check).collect()
     }
 
     /// The job of `Reversing`. It waits for the old holder without a time limit, because only that
@@ -90,7 +93,7 @@ impl Tracker {
         {
             // After an interrupted round, the next one would read all files.
             if self.is_running && matches!(self.job[0].action, Action::Round(_)) {
-                self.job.truncate(1);
+                self.job.retain(|it| !matches!(it.action, Action::Prefetch(_)));
             } else {
                 self.cancel(cx.out);
             }
@@ -105,7 +108,13 @@ impl Tracker {
         if !self.is_held_by(node) {
             return Ok(true);
         }
-        self.rounds.at_shutdown.result().map(|is_done| is_done && !self.is_proposing)
+        let check = Action::OnStandby(NodeAction::CheckDestination);
+        let is_checking = self.record.copied.freshness != Freshness::Current
+            && self.job.first().is_some_and(|it| it.action == check);
+        self.rounds
+            .at_shutdown
+            .result()
+            .map(|is_done| is_done && !self.is_proposing && !is_checking)
     }
 
     /// Gives up a last round that cannot run, and aborts a phase that would wait for the holder.

@@ -97,11 +97,24 @@ pub(crate) fn staging_name(operation: &str, name: &str) -> String {
 /// Creates a private directory, or keeps the one that an earlier call has created.
 pub(crate) fn create_staging(path: &Path) -> Result<(), RuntimeError> {
     path.parent().map_or(Ok(()), create_user_dir)?;
-    let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == nix::unistd::geteuid().as_raw();
+    let is_own = |found: fs::Metadata| {
+        found.is_dir()
+            && (found.uid() == nix::unistd::geteuid().as_raw()
+                || owner_of_new_file(path) == Some(found.uid()))
+    };
     if !path.symlink_metadata().is_ok_and(is_own) {
         remove_tree(path)?;
     }
     create_dir(path, 0o700)
+}
+
+/// The owner that the file system gives a file which this process creates beside `path`. It is
+/// another user with the mount option `uid=`, or on a file server that maps root.
+fn owner_of_new_file(path: &Path) -> Option<u32> {
+    let probe = path.with_file_name(format!(".skep-owner-{:x}", getrandom::u64().ok()?));
+    let status = fs::File::create_new(&probe).and_then(|file| file.metadata()).ok()?;
+    log_err!(warn, fs::remove_file(&probe), "cannot remove {probe:?}");
+    Some(status.uid())
 }
 
 /// Creates a missing directory and its parents, with the owner of the directory above them.

@@ -1,7 +1,8 @@
 //! A node's part in standby copies. The leader decides when; see `logic::standby`.
 //!
 //! This file serves the rounds. `publish` turns a copy into volumes, and `restore` uses its history.
-//! `reverse` makes the old holder the standby after a switchover.
+//! `destination` checks that a promotion would work, and `reverse` makes the old holder the standby
+//! after a switchover.
 //!
 //! ```text
 //! volumes/_standby/KEY/     on the standby: the copy (`host::transfer::replica`)
@@ -10,6 +11,7 @@
 //! volumes/_write-hint-off   on the holder: exists after the write hint has missed a change
 //! ```
 
+mod destination;
 mod detached;
 mod publish;
 mod restore;
@@ -98,6 +100,7 @@ impl Runtime {
                 volumes.receive_round(request, &round, channel)
             }
             CheckCopy => self.check_copy(request).map(drop),
+            CheckDestination => volumes.check_destinations(request),
             Publish | PublishWithHistory => self.publish_copy(request),
             SendRestore(point) => volumes.send_restore(request, point, channel),
             ReceiveRestore => self.receive_restore(request, channel),
@@ -292,7 +295,6 @@ impl Volumes {
             let Message::Member(member) = channel.receive()? else {
                 return Err(PassError::protocol("no description of a volume"));
             };
-            self.check_destination(name)?;
             members.insert(name.clone(), member);
             sizes.extend(channel.data().first_chunk().map(|it| (name, u64::from_le_bytes(*it))));
         }

@@ -1,12 +1,13 @@
 //! Turns a standby copy into volumes and bind sources. Files that are in the way get another name.
 //!
 //! A bind source that is a mount point on this node is refused. One on another disk is copied once
-//! more.
+//! more. Those copies come first, so that their failure leaves the standby and its history intact.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
@@ -44,16 +45,36 @@ impl Runtime {
                     describe(name)
                 )));
             }
-            self.volumes.check_destination(name)?;
+            if is_bind(name) {
+                self.volumes.check_replaceable(&locate(name)?.0, Obstacle::MountPoint)?;
+            }
         }
         Ok(replica)
     }
 
     pub(super) fn publish_copy(&self, request: &NodeRequest) -> Result<(), PassError> {
-        let volumes = &self.volumes;
-        let mut replica = Replica::open(volumes.replica_dir(&request.name))?;
+        let mut replica = Replica::open(self.volumes.replica_dir(&request.name))?;
         if replica.state.promotion != Some(request.step) {
             replica = self.check_copy(request)?;
+        }
+        let mut staging = BTreeMap::new();
+        let published = stage_binds(&replica, request, &mut staging)
+            .and_then(|()| self.take_members(request, replica, &staging));
+        for directory in staging.values() {
+            log_err_chain!(warn, remove_tree(directory), "cannot clean up after a promotion");
+        }
+        published
+    }
+
+    /// Renames the members into their places. `staging` has the directories of [`stage_binds`].
+    fn take_members(
+        &self,
+        request: &NodeRequest,
+        mut replica: Replica,
+        staging: &BTreeMap<String, PathBuf>,
+    ) -> Result<(), PassError> {
+        let volumes = &self.volumes;
+        if replica.state.promotion != Some(request.step) {
             replica.state.promotion = Some(request.step);
             replica.save()?;
         }
@@ -67,11 +88,8 @@ impl Runtime {
             links::join(&tree)?;
             tree.sync()?;
             if is_bind(name) {
-                volumes.promote_bind(
-                    name,
-                    &staged.join(DATA_DIR),
-                    Stamp::of_move(request.step, name),
-                )?;
+                let files = staging.get(name).unwrap_or(&staged).join(DATA_DIR);
+                volumes.publish_moved_bind(name, &files, Stamp::of_move(request.step, name))?;
                 remove_tree(&volumes.move_to_trash(&staged)?)?;
             } else {
                 let member = replica.state.members.get(name).cloned().unwrap_or_default();
@@ -95,36 +113,47 @@ impl Runtime {
     }
 }
 
-impl Volumes {
-    /// Fails if a promotion could not put a bind source in its place.
-    pub(super) fn check_destination(&self, name: &str) -> Result<(), PassError> {
-        if !is_bind(name) {
-            return Ok(());
-        }
-        Ok(self.check_replaceable(&locate(name)?.0, Obstacle::MountPoint)?)
-    }
+/// Where a standby stages the bind source `name`, whose resolved path is `path`. Two standbys on one
+/// node can have the same bind source, so each has its own directory.
+pub(super) fn staging_dir(request: &NodeRequest, name: &str, path: &Path) -> PathBuf {
+    path.with_file_name(staging_name("standby", &format!("{}:{name}", request.name)))
+}
 
-    /// Publishes `staged`, through a copy if the bind source is on another mount.
-    fn promote_bind(&self, name: &str, staged: &Path, stamp: Stamp) -> Result<(), PassError> {
-        let beside = locate(name)?.0.with_file_name(staging_name("standby", name));
-        let (data, probe) = (beside.join(DATA_DIR), staged.with_file_name("probe"));
+/// Copies the unpublished bind sources that belong on another mount to a hidden directory beside
+/// their paths. Adds each directory to `staging`, also if its copy fails.
+fn stage_binds(
+    replica: &Replica,
+    request: &NodeRequest,
+    staging: &mut BTreeMap<String, PathBuf>,
+) -> Result<(), PassError> {
+    for name in request.data.iter().filter(|it| is_bind(it)) {
+        let member = replica.member_dir(name);
+        if !member.join(DATA_DIR).try_exists().context("inspect", &member)? {
+            continue;
+        }
+        let beside = staging_dir(request, name, &locate(name)?.0);
+        let probe = member.join("probe");
         remove_tree(&beside)?;
         create_staging(&beside)?;
         // Two mounts of one file system have the same device number, but allow no rename.
-        if fs::rename(&beside, probe).is_ok() {
-            return Ok(self.publish_moved_bind(name, staged, stamp).map(drop)?);
+        if fs::rename(&beside, &probe).is_ok() {
+            remove_tree(&probe)?;
+            continue;
         }
-        let [tree, copy] = [staged, &data].map(|it| Tree::default().with(name, it.to_owned()));
+        staging.insert(name.clone(), beside.clone());
+        let (tree, copy) = (
+            replica.tree(std::slice::from_ref(name)),
+            Tree::default().with(name, beside.join(DATA_DIR)),
+        );
         let disk = File::open(&beside).context("open", &beside)?;
-        let published =
-            rounds::copy(&tree, &mut Applier::new(&copy, Space::unsized_copy(&disk, 0)))
-                .and_then(|()| links::join(&copy))
-                .and_then(|()| copy.sync())
-                .and_then(|()| Ok(self.publish_moved_bind(name, &data, stamp)?));
-        log_err_chain!(warn, remove_tree(&beside), "cannot clean up after a promotion");
-        published.map(drop)
+        rounds::copy(&tree, &mut Applier::new(&copy, Space::unsized_copy(&disk, 0)))?;
+        links::join(&copy)?;
+        copy.sync()?;
     }
+    Ok(())
+}
 
+impl Volumes {
     /// Makes a directory with `_data` the volume `name`. The caller holds the lock.
     pub(super) fn install(
         &self,

@@ -1,0 +1,122 @@
+//! Tests of the check of a standby's destinations, of rollbacks, and of removals that arrive late.
+
+use super::local_data::copy;
+use super::volume_moves::Swarm;
+use crate::base::id::{NodeId, RequestId};
+use crate::logic::manager::io::Command;
+use crate::logic::manager::wire::{self, ForwardedCommand};
+use crate::logic::standby::Coordinator;
+use crate::logic::standby::io::Action;
+use crate::model::node::NodeState;
+use crate::model::standby::{
+    DESTINATION_LEVEL, FailureKind, Freshness, Goal, NodeAction, Observed, Phase, StandbyCommand,
+};
+use crate::model::volume_copy::Stamp;
+
+const CHECK: Action = Action::OnStandby(NodeAction::CheckDestination);
+const PUBLISH: Action = Action::OnStandby(NodeAction::PublishWithHistory);
+
+/// `db` runs on pi1 with the volume `data`, which has a new standby on pi2.
+fn new_standby() -> Swarm {
+    let mut swarm = Swarm::at_level(DESTINATION_LEVEL, &[]);
+    swarm.describe(1, vec![copy("data", 11, 0)], &[]);
+    swarm.create("db", &["data"], |_| {});
+    swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+    swarm.add_standby("data", 2, None).unwrap();
+    swarm
+}
+
+/// The claims of a switchover have switched to pi2.
+fn publishing() -> Swarm {
+    let mut swarm = new_standby();
+    swarm.set_freshness(Freshness::Current);
+    swarm.begin(Goal::Switchover).unwrap();
+    swarm.end_phase().unwrap();
+    swarm.run_workers();
+    swarm.end_phase().unwrap();
+    assert_eq!(swarm.standby().phase, Phase::Publishing);
+    swarm
+}
+
+fn fail_publication(swarm: &mut Swarm) {
+    let (step, error, kind) = (swarm.standby().step, "full".to_owned(), FailureKind::Destination);
+    swarm.execute(Command::Standby(StandbyCommand::Abort { step, error, kind })).unwrap();
+}
+
+#[test]
+fn a_copy_is_current_only_while_its_destination_passes_the_check() {
+    let (mut swarm, coordinator) = (new_standby(), &mut Coordinator::default());
+    swarm.coordinate(coordinator, 70, Some(&CHECK));
+    assert_eq!(swarm.standby().copied.freshness, Freshness::Behind);
+    let status = coordinator.status(swarm.0.wall().mono).remove(0);
+    assert_eq!((status.rounds, status.can_copy), (2, true));
+    assert!(status.problem.starts_with("a promotion would fail: "), "{status:?}");
+    swarm.coordinate(coordinator, 61, None);
+    assert_eq!(swarm.standby().copied.freshness, Freshness::Current);
+}
+
+#[test]
+fn a_rollback_outranks_what_the_standby_has_published() {
+    let mut swarm = publishing();
+    let old = swarm.standby();
+    swarm.describe(2, vec![copy("data", Stamp::of_move(old.step, "data").id, 2)], &[]);
+    fail_publication(&mut swarm);
+    let claimed = swarm.catalog().claims_by_node()[&NodeId::new(1)]["data"];
+    assert_eq!((claimed.stamp, claimed.generation), (Stamp { id: 11, generation: 1 }, 3));
+    let new = swarm.standby();
+    assert!(new.id > old.step && new.node == old.node, "{new:?}");
+    assert_eq!(new.error_kind, Some(FailureKind::Destination));
+    swarm.assert_runs_on(&["db"], "pi1");
+}
+
+#[test]
+fn a_switchover_rolls_back_when_the_standby_stays_away() {
+    let (mut swarm, coordinator) = (publishing(), &mut Coordinator::default());
+    swarm.set_state(2, NodeState::Down);
+    swarm.coordinate(coordinator, 20, None);
+    assert_eq!(swarm.standby().phase, Phase::Publishing);
+    swarm.coordinate(coordinator, 20, None);
+    swarm.assert_runs_on(&["db"], "pi1");
+}
+
+#[test]
+fn a_rollback_needs_the_old_holder_and_its_current_copy() {
+    let (mut swarm, coordinator) = (publishing(), &mut Coordinator::default());
+    swarm.describe(1, vec![copy("data", 11, 0)], &[]);
+    swarm.coordinate(coordinator, 3, Some(&PUBLISH));
+    assert_eq!(swarm.standby().phase, Phase::Publishing);
+    swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+    swarm.set_state(1, NodeState::Down);
+    swarm.coordinate(coordinator, 3, Some(&PUBLISH));
+    assert_eq!(swarm.standby().phase, Phase::Publishing);
+    swarm.set_state(1, NodeState::Ready);
+    swarm.coordinate(coordinator, 3, Some(&PUBLISH));
+    assert_eq!(swarm.standby().phase, Phase::Copying);
+}
+
+#[test]
+fn a_late_removal_does_not_abandon_a_promotion_that_has_failed_since() {
+    let mut swarm = publishing();
+    let (id, before_failure) = (swarm.standby().id, swarm.standby().observed());
+    swarm.set_state(1, NodeState::Down);
+    fail_publication(&mut swarm);
+    let remove = |it| Command::Standby(StandbyCommand::Remove { id, observed: Some(it) });
+    for observed in [Observed { step: id, has_failed: true }, before_failure] {
+        let refusal = swarm.execute(remove(observed)).unwrap_err();
+        assert!(refusal.contains("has changed since"), "{refusal}");
+    }
+    swarm.execute(remove(swarm.standby().observed())).unwrap();
+    assert_eq!(swarm.0.manager.store().standbys(), []);
+}
+
+#[test]
+fn the_formats_of_level_13_are_stable() {
+    let observed = Some(Observed { step: 301, has_failed: true });
+    let remove = StandbyCommand::Remove { id: 300, observed };
+    assert_eq!(postcard::to_stdvec(&remove).unwrap(), [1, 0xac, 2, 1, 0xad, 2, 1]);
+    let request =
+        ForwardedCommand { request: RequestId::new(11), command: Command::Standby(remove) };
+    assert_eq!([12, 13].map(|level| wire::encode_command(&request, level).is_ok()), [false, true]);
+    assert_eq!(postcard::to_stdvec(&NodeAction::CheckDestination).unwrap(), [15]);
+    assert_eq!(postcard::to_stdvec(&FailureKind::Destination).unwrap(), [5]);
+}
