@@ -17,6 +17,7 @@ mod extract;
 pub(crate) mod header;
 pub(crate) mod metadata;
 mod pack;
+mod privileged;
 mod reader;
 mod sparse;
 #[cfg(test)]
@@ -29,5 +30,6 @@ pub(crate) use decompress::decompress;
 pub use error::ArchiveError;
 pub(crate) use extract::{ExtractOptions, Extracted, Owner, Rename, extract};
 pub(crate) use pack::Packer;
+pub(crate) use privileged::Privileged;
 pub(crate) use reader::{Entry, Kind, TarStream};
 pub(crate) use tree::{Symlinks, Tree, descriptor_path, open_child_on_same_mount};

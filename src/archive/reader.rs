@@ -5,7 +5,7 @@
 //!
 //! The `tar` crate buffers extended headers without a limit and rejects PAX values with a newline.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 
 use super::acl::ACL_NAMES;
 use super::error::{ArchiveError, Result};
@@ -283,6 +283,14 @@ impl<R: Read> TarStream<R> {
             return Err(ArchiveError::invalid(name, "it ends in the middle of a header"));
         }
         Ok(data)
+    }
+}
+
+impl<R: Seek> TarStream<R> {
+    /// Skips the current entry's data without reading it.
+    pub(super) fn seek_past_data(&mut self) -> Result<()> {
+        let offset = i64::try_from(std::mem::take(&mut self.remaining)).unwrap_or(i64::MAX);
+        self.inner.seek_relative(offset).map_err(ArchiveError::from_stream)
     }
 }
 

@@ -93,7 +93,10 @@ pub(crate) fn inspect(image: &ImageRecord, configuration: Option<&[u8]>) -> json
             r#type: "layers".to_owned(),
             layers: image.layers.iter().map(|layer| layer.diff_id.to_string()).collect(),
         },
-        metadata: json::ImageMetadata { last_tag_time: "0001-01-01T00:00:00Z".to_owned() },
+        metadata: json::ImageMetadata {
+            last_tag_time: "0001-01-01T00:00:00Z".to_owned(),
+            is_copy_of_loaded: false,
+        },
         variant: image.platform.variant.clone(),
     }
 }

@@ -52,7 +52,10 @@ pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError
     let store = engine.images();
     let image = store.resolve(name)?;
     let configuration = store.configuration(image.id)?;
-    Ok(Reply::json(&convert::image::inspect(&image, configuration.as_deref())))
+    let mut inspect = convert::image::inspect(&image, configuration.as_deref());
+    inspect.metadata.is_copy_of_loaded =
+        !image.repo_digests.is_empty() && store.has_loaded_root(image.id);
+    Ok(Reply::json(&inspect))
 }
 
 /// `GET /images/{name}/history`.

@@ -13,7 +13,7 @@ use crate::logic::data::Catalog;
 use crate::logic::manager::io::View;
 use crate::logic::project::Project;
 use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::engine::project::ProjectChange;
+use crate::model::engine::project::{ProjectChange, RESTORED_SHARED_TAG};
 use crate::model::engine::project_backup::SavedService;
 use crate::model::engine::standby::StandbyRequest;
 use crate::model::engine::task::Placement;
@@ -48,7 +48,10 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     if let Some(pending) = &mut change.pending_standbys {
         pending.retain(|name| !view.standbys.iter().any(|it| it.covers(name)));
     }
-    let restored = change.restored.iter().map(|it| restored_service(name, it));
+    let restored = change
+        .restored
+        .iter()
+        .map(|saved| restored_service(name, saved, change.shared_tags.contains(&saved.key)));
     let restored = restored.collect::<Result<Vec<_>, _>>()?;
     edit(engine, name, &|record| {
         let ProjectChange { home, forget_standby, pending_standbys, restoring, .. } =
@@ -71,7 +74,11 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     Ok(Reply::empty(204))
 }
 
-fn restored_service(project: &str, saved: &SavedService) -> Result<RemovedService, ApiError> {
+fn restored_service(
+    project: &str,
+    saved: &SavedService,
+    is_tag_shared: bool,
+) -> Result<RemovedService, ApiError> {
     let SavedService { key, image, file_image, constraints, platforms } = saved.clone();
     let labels = [
         (LABEL_NAMESPACE, project),
@@ -79,7 +86,7 @@ fn restored_service(project: &str, saved: &SavedService) -> Result<RemovedServic
         (SERVICE, &key),
         (ONE_OFF, "False"),
         (LABEL_IMAGE, &file_image),
-        (LABEL_RESTORED, "true"),
+        (LABEL_RESTORED, if is_tag_shared { RESTORED_SHARED_TAG } else { "true" }),
     ];
     Ok(RemovedService {
         name: format!("{project}_{key}"),

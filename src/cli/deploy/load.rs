@@ -39,6 +39,8 @@ pub(crate) struct LoadOptions {
     pub services: Vec<String>,
     /// The value of `--project-directory`.
     pub project_directory: Option<String>,
+    /// Replaces the working directory of the process.
+    pub working_directory: Option<PathBuf>,
     /// Whether `--skip-interpolation` is given.
     pub skip_interpolation: bool,
     pub skip_consistency: bool,
@@ -124,7 +126,10 @@ pub(crate) fn load_silently(
         1 => Some(read_limited(io::stdin(), limits::FILE_BYTES_MAX).map_err(CliError::Input)?),
         _ => return Err(plain("standard input can be read only once: name the file \"-\" once")),
     };
-    let working_directory = std::env::current_dir()
+    let working_directory = options
+        .working_directory
+        .clone()
+        .map_or_else(std::env::current_dir, Ok)
         .map_err(|error| plain(format!("cannot determine the working directory: {error}")))?;
     // A variable that is not UTF-8 counts as unset.
     let environment = std::env::vars_os()

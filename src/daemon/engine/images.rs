@@ -72,6 +72,11 @@ impl<'a> Images<'a> {
         self.store.inventory().iter().any(|it| it.loaded && it.tags.contains(&tag))
     }
 
+    /// Whether the image with this ID came from an archive, on any node.
+    pub(crate) fn has_loaded_root(self, id: Digest) -> bool {
+        self.store.inventory().iter().any(|holding| holding.loaded && holding.id == id)
+    }
+
     /// The root digest of the image that was loaded on this node under this canonical tag.
     pub(crate) fn loaded_here(self, tag: String) -> Option<Digest> {
         Some(self.store.inventory().iter().find(|it| it.original && it.tags.contains(&tag))?.digest)

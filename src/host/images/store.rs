@@ -280,6 +280,11 @@ impl State {
             return Ok(id);
         }
         let reference = Reference::parse(name).ok().map(Reference::with_default_tag);
+        // An archive need not name its image, and then only the digest identifies it.
+        let root = reference.as_ref().and_then(|it| self.roots.by_digest.get(&it.digest()?));
+        if let Some(root) = root.filter(|root| root.is_loaded()) {
+            return Ok(root.id);
+        }
         let prefix = name.strip_prefix("sha256:").unwrap_or(name);
         let is_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
         let display_name = reference.map_or_else(|| name.to_owned(), |r| r.to_string());

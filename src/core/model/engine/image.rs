@@ -92,6 +92,10 @@ engine! {
     /// Local metadata that is not part of the image.
     ImageMetadata {
         always { last_tag_time: String as time }
+        omit {
+            /// It has a digest name like a pulled image, but comes from an archive.
+            is_copy_of_loaded: bool,
+        }
     }
 
     /// One step of a removal.

@@ -101,6 +101,8 @@ engine! {
             file_system: String,
             /// All volumes and bind sources of which the node has a detached standby copy.
             detached: Vec<String>,
+            /// A host path without its symbolic links, if it has any.
+            real_path: String,
         }
     }
 

@@ -2,24 +2,51 @@
 //!
 //! A file that differs is renamed, never deleted. The files that the backup lacks stay, except in a
 //! mounted directory: a program may read every file there, so that is replaced as a whole.
+//!
+//! The staging directory mirrors the paths of the backup's machine. It also has the env, secret and
+//! Compose files from outside the folder, so that the project loads there as it did originally.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufRead, BufReader};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::fs::{self, DirBuilder, File, Metadata};
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
 use super::content::bind_sources;
 use super::failed;
+use super::folder::BackupFolder;
 use crate::archive;
 use crate::base::io_error::if_exists;
-use crate::cli::deploy::load::{LoadOptions, load};
+use crate::cli::deploy::load::{LoadOptions, load_silently};
 use crate::cli::error::{CliError, plain, report};
 use crate::compose::load::Need;
 use crate::compose::project::Project;
-use crate::model::engine::project_backup::Manifest;
+use crate::compose::translate::clean;
+use crate::model::engine::project_backup::{Manifest, SavedData};
+use crate::model::volume::is_bind;
 
 const STAGING: &str = ".skep-restore";
+
+/// A larger archive is not that of a file which the Compose loader reads, and is not staged.
+const OUTSIDE_FILE_BYTES_MAX: u64 = 8 << 20;
+
+/// As in Linux, a path is resolved through at most this many links. Further ones stay as they are.
+const LINKS_MAX: usize = 40;
+
+/// A file outside the folder that the project reads.
+pub(super) struct OutsideFile {
+    /// Its path on the backup's machine.
+    name: String,
+    unpacked: PathBuf,
+    /// Its path from the folder, if the project names it so.
+    pub relative: Option<String>,
+}
+
+impl OutsideFile {
+    pub(super) fn equals(&self, path: &Path) -> bool {
+        path.canonicalize().and_then(|path| are_equal(&self.unpacked, &path)).unwrap_or(false)
+    }
+}
 
 /// The unpacked folder. Dropping it deletes what is left of it.
 pub(super) struct Staged {
@@ -32,45 +59,219 @@ pub(super) struct Staged {
     added: Vec<PathBuf>,
     /// The sources of the binds in the folder, relative to `root`.
     mounted: Vec<PathBuf>,
+    outside: Vec<OutsideFile>,
 }
 
 impl Staged {
-    pub(super) fn new(archive: &Path, target: &Path) -> Result<Self, CliError> {
+    pub(super) fn new(
+        backup: &BackupFolder,
+        manifest: &Manifest,
+        target: &Path,
+    ) -> Result<Self, CliError> {
         let staging = target.join(STAGING);
-        let root = staging.join(target.file_name().unwrap_or(STAGING.as_ref()));
         if_exists(fs::remove_dir_all(&staging)).map_err(failed(&staging))?;
-        let (replaced, added, mounted) = <_>::default();
-        let staged = Self { target: target.to_owned(), root, replaced, added, mounted };
-        let created = DirBuilder::new().mode(0o700).recursive(true).create(&staged.root);
-        let root = created.and_then(|()| File::open(&staged.root)).map_err(failed(&staging))?;
-        let mut source = BufReader::new(File::open(archive).map_err(failed(archive))?);
-        archive::restore(&mut source, root).map_err(|it| {
-            plain(format!("cannot unpack the project's files: {}", it.full_text()))
-        })?;
+        let folder = clean(&Path::new("/").join(&manifest.folder));
+        let parent = mirrored(target, folder.parent().unwrap_or(&folder));
+        let mut staged = Self {
+            target: target.to_owned(),
+            root: parent.join(target.file_name().unwrap_or(STAGING.as_ref())),
+            replaced: Vec::new(),
+            added: Vec::new(),
+            mounted: Vec::new(),
+            outside: Vec::new(),
+        };
+        unpack(&backup.path_of(&manifest.files), &staged.root)?;
+        for SavedData { archive, source, .. } in &manifest.data {
+            if source.is_empty()
+                && is_bind(&archive.name)
+                && archive.bytes <= OUTSIDE_FILE_BYTES_MAX
+            {
+                staged.add_outside_file(&archive.name, &backup.path_of(archive))?;
+            }
+        }
+        staged.find_relative_files(&manifest.options);
         Ok(staged)
     }
 
+    /// Stages the archive if it has a single file.
+    fn add_outside_file(&mut self, name: &str, archive: &Path) -> Result<(), CliError> {
+        let unpacked = mirrored(&self.target, Path::new(name));
+        if unpacked.starts_with(&self.root) || self.root.starts_with(&unpacked) {
+            return Ok(());
+        }
+        let scratch = self.target.join(STAGING).join("archive");
+        let extracted = unpack(archive, &scratch)?;
+        let is_single = extracted.entries == 1 && !extracted.has_root;
+        let file = entries(&scratch)?.pop().map(|entry| scratch.join(entry));
+        if let Some(file) = file.filter(|file| is_single && file.is_file() && !file.is_symlink()) {
+            let parent = unpacked.parent().unwrap_or(&unpacked);
+            let moved = fs::create_dir_all(parent).and_then(|()| fs::rename(file, &unpacked));
+            moved.map_err(failed(&unpacked))?;
+            self.outside.push(OutsideFile { name: name.to_owned(), unpacked, relative: None });
+        }
+        fs::remove_dir_all(&scratch).map_err(failed(&scratch))
+    }
+
+    /// Only a relative path leads the loader to the staged copy of an outside file.
+    fn find_relative_files(&mut self, options: &[String]) {
+        let load = self.load_options(options, None);
+        let Ok((file, _)) = load_silently(&load) else { return };
+        let mut named = Vec::from_iter(load.host.read.borrow().keys().cloned());
+        if let Some(file) = &file {
+            named.extend(file.unread_files.iter().map(|path| clean(path)));
+            let payloads =
+                ["secrets", "configs"].into_iter().flat_map(|it| file.root.entries_at(it));
+            let payloads = payloads.filter_map(|(_, payload)| payload.str_at("file"));
+            let lists = file.inactive.values().flat_map(|service| {
+                service.items_at("env_file").iter().chain(service.items_at("label_file"))
+            });
+            let lists = lists.filter_map(|list| list.str_at("path").or(list.as_str()));
+            named.extend(payloads.chain(lists).map(|path| file.resolve(path)));
+        }
+        for file in &mut self.outside {
+            if named.contains(&file.unpacked) && !options.contains(&file.name) {
+                file.relative = Some(relative(&self.root, &file.unpacked).display().to_string());
+            }
+        }
+    }
+
+    pub(super) fn outside_file(&self, saved: &SavedData) -> Option<&OutsideFile> {
+        self.outside.iter().find(|file| saved.source.is_empty() && file.name == saved.archive.name)
+    }
+
     /// Loads the project as `up` will, with the options of the backup.
-    pub(super) fn load(
-        &self,
-        options: &[String],
-        name: Option<String>,
-    ) -> Result<Project, CliError> {
+    pub(super) fn load(&self, options: &[String], name: Option<&str>) -> Option<Project> {
+        load_silently(&self.load_options(options, name)).ok()?.0
+    }
+
+    fn load_options(&self, options: &[String], name: Option<&str>) -> LoadOptions {
         let values = |flag: &'static str| {
             options.chunks_exact(2).filter(move |it| it[0] == flag).map(|it| it[1].clone())
         };
-        let paths =
-            |flag| values(flag).map(|it| self.root.join(it).display().to_string()).collect();
-        load(&LoadOptions {
-            files: paths("-f"),
-            env_files: paths("--env-file"),
+        let staged_path = |path: String| {
+            let outside = self.outside.iter().find(|file| file.name == path);
+            let staged =
+                outside.map_or_else(|| self.root.join(&path), |file| file.unpacked.clone());
+            staged.display().to_string()
+        };
+        LoadOptions {
+            files: values("-f").map(staged_path).collect(),
+            env_files: values("--env-file").map(staged_path).collect(),
             profiles: values("--profile").collect(),
-            name: name.or_else(|| values("-p").next()),
+            name: name.map(str::to_owned).or_else(|| values("-p").next()),
             project_directory: Some(self.root.display().to_string()),
+            working_directory: Some(self.root.clone()),
             need: Need::Names,
             skip_consistency: true,
             ..LoadOptions::default()
-        })
+        }
+    }
+
+    /// How the restored project names a file that [`Self::load`] has read.
+    pub(super) fn final_name(&self, path: &Path) -> String {
+        let path = clean(path);
+        match self.outside.iter().find(|file| file.unpacked == path) {
+            Some(file) => file.relative.as_ref().unwrap_or(&file.name).clone(),
+            None => path.strip_prefix(&self.root).unwrap_or(&path).display().to_string(),
+        }
+    }
+
+    /// Adds a file under a name that the backup does not use, and returns that name.
+    pub(super) fn add_file(
+        &self,
+        stem: &str,
+        extension: &str,
+        text: &str,
+    ) -> Result<String, CliError> {
+        let numbered = (2..u32::MAX).map(|number| format!("{stem}-{number}.{extension}"));
+        let mut names = [format!("{stem}.{extension}")].into_iter().chain(numbered);
+        let name = names.find(|name| self.root.join(name).symlink_metadata().is_err());
+        let name = name.unwrap_or_default();
+        self.write_new(&name, text.as_bytes(), None).map(|()| name)
+    }
+
+    /// Appends a variable to `.env`. A link there becomes a file, because its target may be shared.
+    pub(super) fn set_variable(&self, name: &str, value: &str) -> Result<(), CliError> {
+        let path = self.root.join(".env");
+        let source = if path.is_symlink() { self.resolve_link(".env") } else { path.clone() };
+        // It may be a Python environment, which the loader ignores.
+        if source.is_dir() {
+            return Ok(());
+        }
+        let mut text = if_exists(fs::read(&source)).map_err(failed(&source))?.unwrap_or_default();
+        let value = serde_json::to_string(value).unwrap_or_default().replace('$', "\\$");
+        text.extend(format!("\n# Added by 'skep compose restore'.\n{name}={value}\n").bytes());
+        let previous = source.metadata().ok();
+        if_exists(fs::remove_file(&path)).map_err(failed(&path))?;
+        self.write_new(".env", &text, previous)
+    }
+
+    /// The file that a link of the folder leads to: the staged one if the backup has it.
+    fn resolve_link(&self, name: &str) -> PathBuf {
+        let staged = self.root.join(name);
+        if staged.exists() { staged } else { self.resolve_after_merge(&self.target.join(name)) }
+    }
+
+    /// The file gets the owner and mode of the `previous` one, or else the owner of the folder.
+    fn write_new(
+        &self,
+        name: &str,
+        bytes: &[u8],
+        previous: Option<Metadata>,
+    ) -> Result<(), CliError> {
+        let path = self.root.join(name);
+        let mode = previous.as_ref().map_or(0o644, |previous| previous.mode() & 0o777);
+        let write = || {
+            let mut file = File::options().write(true).create_new(true).mode(mode).open(&path)?;
+            let owner = previous.map_or_else(|| self.root.metadata(), Ok)?;
+            fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
+            file.write_all(bytes)
+        };
+        write().map_err(failed(&path))
+    }
+
+    /// An absolute path without the links that it will have after [`Self::merge`].
+    pub(super) fn resolve_after_merge(&self, path: &Path) -> PathBuf {
+        let mut resolved = PathBuf::new();
+        let mut rest = path.to_owned();
+        let mut links = 0;
+        loop {
+            let mut components = rest.components();
+            match components.next() {
+                None => return resolved,
+                Some(Component::CurDir) => {}
+                Some(Component::ParentDir) => _ = resolved.pop(),
+                Some(component) => resolved.push(component),
+            }
+            rest = components.as_path().to_owned();
+            if let Some(link) = self.link_after_merge(&resolved).filter(|_| links < LINKS_MAX) {
+                links += 1;
+                resolved.pop();
+                rest = link.join(rest);
+            }
+        }
+    }
+
+    fn link_after_merge(&self, path: &Path) -> Option<PathBuf> {
+        match path.strip_prefix(&self.target) {
+            Ok(inner) if self.added.iter().any(|added| inner.starts_with(added)) => {
+                fs::read_link(self.root.join(inner)).ok()
+            }
+            _ if self.replaced.iter().any(|replaced| path.starts_with(replaced)) => None,
+            _ => fs::read_link(path).ok(),
+        }
+    }
+
+    /// The paths that [`Self::merge`] renames or creates.
+    pub(super) fn changed_paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.replaced.iter().cloned().chain(self.added.iter().map(|path| self.target.join(path)))
+    }
+
+    /// The unpacked files of a bind source in the folder.
+    pub(super) fn mounted_source(&self, path: &Path) -> Option<PathBuf> {
+        let inner = path.strip_prefix(&self.target).ok()?;
+        let is_mounted = self.mounted.iter().any(|source| source == inner);
+        Some(self.root.join(inner)).filter(|unpacked| is_mounted && has_no_links(unpacked))
     }
 
     /// Finds the changes. If the folder is data, no existing entry stays but the one that holds `backup`.
@@ -80,6 +281,8 @@ impl Staged {
         file: Option<&Project>,
         backup: &Path,
     ) -> Result<(), CliError> {
+        self.added.clear();
+        self.replaced.clear();
         if manifest.is_folder_data {
             let existing = entries(&self.target)?.into_iter().map(|it| self.target.join(it));
             self.replaced =
@@ -121,7 +324,7 @@ impl Staged {
         for source in &self.mounted {
             let inner = if source.starts_with(added) { source } else { added };
             let path = self.root.join(inner);
-            let is_plain = path.symlink_metadata().is_ok_and(|it| it.is_dir() || it.is_file());
+            let is_plain = has_no_links(&path) && (path.is_dir() || path.is_file());
             if is_plain && inner.starts_with(source) {
                 let touched = File::open(&path).and_then(|it| it.set_modified(SystemTime::now()));
                 touched.map_err(failed(&path))?;
@@ -130,7 +333,7 @@ impl Staged {
         Ok(())
     }
 
-    pub(super) fn merge(&self) -> Result<(), CliError> {
+    pub(super) fn merge(self) -> Result<(), CliError> {
         let date = jiff::Timestamp::now().strftime("%Y%m%d");
         for old in &self.replaced {
             let mut names = (1..u32::MAX)
@@ -154,6 +357,32 @@ impl Drop for Staged {
         let staging = self.target.join(STAGING);
         report(if_exists(fs::remove_dir_all(&staging)).map(drop).map_err(failed(&staging)));
     }
+}
+
+/// Where the staging directory in `target` mirrors an absolute path.
+fn mirrored(target: &Path, path: &Path) -> PathBuf {
+    let path = clean(path);
+    target.join(STAGING).join("root").join(path.strip_prefix("/").unwrap_or(&path))
+}
+
+/// The path from `directory` to `path`.
+fn relative(directory: &Path, path: &Path) -> PathBuf {
+    let pairs = directory.components().zip(path.components());
+    let common = pairs.take_while(|(one, other)| one == other).count();
+    let up = directory.components().skip(common).map(|_| Component::ParentDir);
+    up.chain(path.components().skip(common)).collect()
+}
+
+fn has_no_links(path: &Path) -> bool {
+    path.canonicalize().is_ok_and(|real| real == path)
+}
+
+fn unpack(archive: &Path, directory: &Path) -> Result<archive::Extracted, CliError> {
+    let created = DirBuilder::new().mode(0o700).recursive(true).create(directory);
+    let root = created.and_then(|()| File::open(directory)).map_err(failed(directory))?;
+    let mut source = BufReader::new(File::open(archive).map_err(failed(archive))?);
+    archive::restore(&mut source, root)
+        .map_err(|error| plain(format!("cannot unpack the project's files: {}", error.full_text())))
 }
 
 fn entries(directory: &Path) -> Result<Vec<PathBuf>, CliError> {

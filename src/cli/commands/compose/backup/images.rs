@@ -1,37 +1,65 @@
-//! The images of a backup: which ones it contains, and how a restore loads them.
+//! Selects and exports the images of a backup.
+//!
+//! An archive keeps the image's digest, and is named `NAME:TAG@DIGEST` if a restore should tag it. That
+//! of a pulled image is named `NAME@DIGEST`: with the tag, it would take precedence over its registry.
+//! A node stores only its own platform of a pulled image, so each platform has an archive of that name.
 
 use std::io::Read;
 
-use super::folder::BackupFolder;
-use crate::base::collections::BTreeMap;
-use crate::base::escape;
-use crate::cli::args::image::Load;
-use crate::cli::client::{Client, Payload, encode, nodes};
-use crate::cli::commands::image;
-use crate::cli::context::{Context, Destination};
+use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::cli::client::nodes::{self, NodeClient};
+use crate::cli::client::{Client, Payload, encode};
+use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
-use crate::cli::error::CliError;
-use crate::cli::images::inspect;
-use crate::compose::translate::default_image;
-use crate::model::engine::image::ARCHIVE_SIZE_HEADER;
-use crate::model::engine::project_backup::{Manifest, SavedService};
-use crate::model::image::reference::strip_digest;
+use crate::cli::error::{CliError, plain};
+use crate::cli::images::{inspect, pull_pinned};
+use crate::model::engine::image::{ARCHIVE_SIZE_HEADER, ImageInspect};
+use crate::model::engine::project_backup::SavedService;
+use crate::model::image::reference::Reference;
 
 /// Writes the archive of the named image to the backup.
 type WriteArchive<'a> = &'a mut dyn FnMut(&str, &mut dyn Read) -> Result<(), CliError>;
 
+/// A node that has an image.
+pub(super) struct Holder<'a> {
+    pub node: &'a NodeClient,
+    pub image: ImageInspect,
+}
+
+impl Holder<'_> {
+    pub(super) fn platform(&self) -> String {
+        format!("{}/{}", self.image.architecture, self.image.variant)
+    }
+
+    fn is_loaded(&self) -> bool {
+        self.image.repo_digests.is_empty() || self.image.metadata.is_copy_of_loaded
+    }
+}
+
+pub(super) fn holders<'a>(nodes: &'a [NodeClient], image: &str) -> Vec<Holder<'a>> {
+    let holder = |node: &'a NodeClient| Some(Holder { node, image: inspect(&node.client, image)? });
+    nodes.iter().filter_map(holder).collect()
+}
+
+/// Asks the image's registry for it. The inner error is the registry's.
+pub(super) fn look_up(image: &str, ctx: &mut Context) -> Result<Result<(), CliError>, CliError> {
+    let login = registry_auth::header_or_warn(ctx, image)?;
+    let client = ctx.client.with_registry_auth(login.as_deref());
+    Ok(client.get_text(&format!("/distribution/{}/json", encode(image))).map(drop))
+}
+
 /// The images that a backup will contain.
 #[derive(Default)]
 pub(super) struct Images {
-    /// Each image, with a node that has it.
-    sources: BTreeMap<String, Client>,
+    /// The name of each archive, with the node that exports it.
+    sources: Vec<(String, Client)>,
     /// The size of all archives.
     pub bytes: u64,
 }
 
 impl Images {
     /// Selects the images that were built or loaded, or that their registries have dropped.
-    /// `with_pulled` selects the others too.
+    /// `with_pulled` selects the others too, and pulls those that no node has.
     pub(super) fn select(
         services: &[SavedService],
         with_pulled: bool,
@@ -39,31 +67,65 @@ impl Images {
     ) -> Result<Self, CliError> {
         let nodes = nodes::reachable(&ctx.client)?;
         let mut images = Self::default();
-        for SavedService { image, .. } in services.iter().filter(|it| it.image.contains('@')) {
-            let found = nodes.iter().find_map(|node| Some((node, inspect(&node.client, image)?)));
-            let Some((node, found)) = found.filter(|_| !images.sources.contains_key(image)) else {
+        for image in BTreeSet::from_iter(services.iter().map(|service| &service.image)) {
+            let reference = Reference::parse(image).map_err(|error| plain(error.to_string()))?;
+            if reference.clone().with_default_tag().is_hello() {
                 continue;
-            };
-            let login = registry_auth::header_or_warn(ctx, image)?;
-            let look_up = || {
-                ctx.client
-                    .with_registry_auth(login.as_deref())
-                    .get_text(&format!("/distribution/{}/json", encode(image)))
-            };
-            if with_pulled
-                || found.repo_digests.is_empty()
-                || look_up().is_err_and(|it| it.is_not_found())
-            {
-                let response = node.client.stream("GET", &save_path(image), Payload::None)?;
-                let size = response
-                    .headers
-                    .get(ARCHIVE_SIZE_HEADER)
-                    .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-                images.bytes += size.unwrap_or(0);
-                images.sources.insert(image.clone(), node.client.clone());
+            }
+            let mut found = holders(&nodes, image);
+            if found.is_empty() && with_pulled {
+                pull_pinned(&ctx.client.clone(), image, &mut ctx.for_progress()).map_err(
+                    |error| {
+                        plain(format!(
+                            "no backup was written, because no node has the image {image}, and it \
+                         cannot be pulled ({error}): load it, or omit --with-images"
+                        ))
+                    },
+                )?;
+                found = holders(&nodes, image);
+            }
+            if found.is_empty() {
+                if let Err(error) = look_up(image, ctx)? {
+                    ctx.print_error(&format!(
+                        "WARNING: the backup lacks the image {image}, which neither a node nor its \
+                         registry provides: {error}"
+                    ))?;
+                }
+            } else if reference.digest().is_none() {
+                // Each node may have another image under the tag, and a node loads only one.
+                if with_pulled || found[0].is_loaded() {
+                    images.add(image, &found[..1])?;
+                }
+            } else if found.iter().any(Holder::is_loaded) {
+                images.add(image, &found)?;
+            } else if with_pulled || look_up(image, ctx)?.is_err_and(|error| error.is_not_found()) {
+                images.add(&reference.without_tag().to_string(), &found)?;
             }
         }
         Ok(images)
+    }
+
+    /// Adds one archive for each platform that the nodes have.
+    fn add(&mut self, name: &str, holders: &[Holder<'_>]) -> Result<(), CliError> {
+        if self.sources.iter().any(|(added, _)| added == name) {
+            return Ok(());
+        }
+        let mut by_platform = BTreeMap::new();
+        for holder in holders {
+            // The node on which the user has loaded an image has all its platforms.
+            let chosen: &mut &Holder<'_> = by_platform.entry(holder.platform()).or_insert(holder);
+            if holder.image.repo_digests.is_empty() {
+                *chosen = holder;
+            }
+        }
+        for Holder { node, .. } in by_platform.into_values() {
+            let response = node.client.stream("GET", &save_path(name), Payload::None)?;
+            let size = response.headers.get(ARCHIVE_SIZE_HEADER);
+            self.bytes +=
+                size.and_then(|size| size.to_str().ok()?.parse::<u64>().ok()).unwrap_or(0);
+            self.sources.push((name.to_owned(), node.client.clone()));
+        }
+        Ok(())
     }
 
     /// Passes each image's archive to `write`.
@@ -78,40 +140,4 @@ impl Images {
 
 fn save_path(image: &str) -> String {
     format!("/images/get?names={}", encode(image))
-}
-
-pub(super) fn renamed(service: &SavedService, old: &str, new: &str) -> SavedService {
-    let [old, new] = [old, new].map(|project| default_image(project, &service.key));
-    match service.file_image == old {
-        true => SavedService {
-            image: service.image.replacen(&old, &new, 1),
-            file_image: new,
-            ..service.clone()
-        },
-        false => service.clone(),
-    }
-}
-
-pub(super) fn load(
-    manifest: &Manifest,
-    restored: &[SavedService],
-    backup: &BackupFolder,
-    ctx: &mut Context,
-) -> Result<(), CliError> {
-    for archive in &manifest.images {
-        ctx.print_line(&format!("Loading image {}", escape::single_line(&archive.name)))?;
-        let input = Some(backup.path_of(archive).display().to_string());
-        image::load(&Load { input, quiet: true }, &mut ctx.redirected(Destination::Nowhere))?;
-        for (_, new) in
-            manifest.services.iter().zip(restored).filter(|it| it.0.image == archive.name)
-        {
-            let digest =
-                new.image.rsplit(':').next().and_then(|it| it.get(..12)).unwrap_or_default();
-            ctx.client.post_empty(&format!(
-                "/images/{digest}/tag?repo={}",
-                encode(strip_digest(&new.image))
-            ))?;
-        }
-    }
-    Ok(())
 }

@@ -1,12 +1,16 @@
 //! `compose backup` and `compose restore`. `model::engine::project_backup` describes the format.
 //!
 //! ```text
-//! save     writes the archives, and stops and starts the services for `--stop`
-//! content  decides what a backup contains
-//! restore  verifies a backup, asks, and imports its data and images
-//! files    unpacks the project's folder, and merges it into the current directory
-//! images   selects the images of a backup, and loads them
-//! folder   the backup's own folder
+//! save             writes the archives, and stops and starts the services for `--stop`
+//! content          decides what a backup contains
+//! images           selects and exports its images
+//! folder           the backup's own folder
+//! restore          verifies a backup, asks, and imports its data
+//! files            unpacks the project's folder, and merges it into the current directory
+//! owners           finds what belongs to other projects
+//! targets          chooses the name and the node of each archive
+//! overrides        keeps a restored copy's mounts away from other projects' data
+//! restored_images  loads the images, and reports the missing ones
 //! ```
 //!
 //! **Invariant:** the previous backup stays whole until one rename has published the new manifest. A
@@ -16,8 +20,12 @@ mod content;
 mod files;
 mod folder;
 mod images;
+mod overrides;
+mod owners;
 mod restore;
+mod restored_images;
 mod save;
+mod targets;
 
 use std::io;
 use std::path::Path;

@@ -1,20 +1,22 @@
 //! `compose restore`.
-//!
-//! A group's data goes to the node that has claimed it, so that its standby stays valid. Otherwise it
-//! goes to the node to which it was tied, if the cluster has one of that name, or else to this node.
 
 use std::fs::File;
 use std::path::Path;
 
 use super::files::Staged;
 use super::folder::BackupFolder;
-use super::{failed, images, require_local};
+use super::overrides::Overrides;
+use super::owners::{Owners, copies};
+use super::restored_images::RestoredImages;
+use super::targets::{Import, NodeView, Redirect, Targets, real_name};
+use super::{failed, require_local};
+use crate::archive::Privileged;
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
 use crate::cli::args::compose_data::Restore;
 use crate::cli::client::project::ProjectClient;
 use crate::cli::client::query::resolve_node;
-use crate::cli::client::{Payload, data, encode};
+use crate::cli::client::{Client, Payload, data, encode};
 use crate::cli::commands::standby::ask;
 use crate::cli::commands::volume_archive;
 use crate::cli::context::Context;
@@ -22,22 +24,27 @@ use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::spec::stack_of;
 use crate::cli::error::{CliError, plain};
+use crate::cli::export_stream::ExportStream;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::standby::explain_left_out;
-use crate::compose::project::{Project, resolve_path};
-use crate::model::engine::node::Node;
+use crate::compose::project::Project;
 use crate::model::engine::project::ProjectChange;
-use crate::model::engine::project_backup::{Manifest, SavedData};
-use crate::model::engine::volume::ClusterVolume;
-use crate::model::local_data::{contains, overlaps};
-use crate::model::node::NodeState;
+use crate::model::engine::project_backup::Manifest;
+use crate::model::engine::volume::{ClusterVolume, DataStatus};
+use crate::model::local_data::overlaps;
 use crate::model::volume::{argument, is_bind};
 
-/// One archive, and where it goes.
-struct Import<'a> {
-    saved: &'a SavedData,
-    name: String,
-    node: &'a Node,
+const SET_ASIDE: &str = "is renamed to NAME.replaced-DATE-N";
+
+/// What a restore writes, apart from the folder and the images.
+struct Plan<'a> {
+    imports: Vec<Import<'a>>,
+    /// The other nodes' copies of the folder's configuration that differ from the backup.
+    configuration: Vec<&'a ClusterVolume>,
+    /// The changes that need the user's consent.
+    questions: Vec<String>,
+    /// The start of a command for the restored project.
+    command: String,
 }
 
 pub(in crate::cli::commands::compose) fn run(
@@ -52,134 +59,190 @@ pub(in crate::cli::commands::compose) fn run(
         ));
     }
     let directory = std::env::current_dir().map_err(failed(Path::new(".")))?;
-    ProjectClient::new(&ctx.client, "", &[]).supported()?;
+    let client = ctx.client.clone();
+    ProjectClient::new(&client, "", &[]).supported()?;
     let (backup, manifest) = BackupFolder::open(&args.folder)?;
     if directory.starts_with(&backup.path) {
         return Err(plain(
             "the current directory is in the backup: change to the project's folder, or to a new one",
         ));
     }
-    let mut staged = Staged::new(&backup.path_of(&manifest.files), &directory)?;
+    let mut staged = Staged::new(&backup, &manifest, &directory)?;
     // The project may need variables of the shell, or a file that is not in place yet.
-    let file = staged.load(&manifest.options, files.name.clone()).ok();
-    staged.compare(&manifest, file.as_ref(), &backup.path)?;
-    let loaded = file.as_ref().and_then(|it| it.root.str_at("name"));
-    let name = &loaded.or(files.name.as_deref()).unwrap_or(&manifest.project).to_owned();
-    let cluster = Cluster::fetch(&ctx.client, name)?;
-    let imports = place(&manifest, name, file.as_ref(), &directory, &cluster, ctx)?;
-    check_unused(name, &imports, &cluster)?;
-    let questions = check_targets(&imports, &staged, &directory, ctx)?;
-    if !questions.is_empty() {
+    let file = staged.load(&manifest.options, files.name.as_deref());
+    let name = file.as_ref().and_then(name_of).or(files.name.as_deref());
+    let name = name.unwrap_or(&manifest.project);
+    let cluster = Cluster::fetch(&client, name)?;
+    let local = cluster.node(&client.brief_info()?.swarm.node_id);
+    let targets = Targets {
+        project: name,
+        directory: &directory,
+        manifest: &manifest,
+        file: file.as_ref(),
+        owners: &Owners::fetch(name, &manifest, &cluster, &client)?,
+        cluster: &cluster,
+        local: local.ok_or_else(|| plain("this node is not in the swarm"))?,
+        client: &client,
+    };
+    check_name(&targets, &backup)?;
+    let plan = plan(&targets, &mut staged, &backup, files.name.is_some())?;
+    warn_of_privileges(&manifest, &backup, ctx)?;
+    if !plan.questions.is_empty() {
+        let lines = Vec::from_iter(plan.questions.iter().map(|line| escape::single_line(line)));
         let text = format!(
             "This restores project {name} as it was at {}:\n  {}",
-            manifest.created,
-            questions.join("\n  ")
+            escape::single_line(&manifest.created),
+            lines.join("\n  ")
         );
         ask(&text, args.force, ctx)?;
     }
-    let project = ProjectClient::new(&ctx.client, name, &[]);
-    let restored = Vec::from_iter(
-        manifest.services.iter().map(|it| images::renamed(it, &manifest.project, name)),
-    );
+    let images = RestoredImages::new(&targets)?;
+    let project = ProjectClient::new(&client, name, &[]);
     project.change(&ProjectChange {
         restoring: Some(backup.path.display().to_string()),
         ..<_>::default()
     })?;
     let progress = &mut ctx.for_progress();
-    let result = staged.merge().and_then(|()| {
-        imports.iter().try_for_each(|it| import(it, &backup, &cluster, progress))?;
-        if manifest.is_folder_data {
-            choose_copy(&directory.display().to_string(), "self", &cluster, progress)?;
-        }
-        images::load(&manifest, &restored, &backup, progress)
-    });
-    result.map_err(|it| {
-        it.with_suffix("\nThe restore is incomplete. Fix the cause, and run it again.")
+    let written = write(&targets, &plan, staged, &backup, progress);
+    written.and_then(|()| images.load(&backup, progress)).map_err(|error| {
+        plain(format!("{error}\nThe restore is incomplete. Fix the cause, and run it again."))
     })?;
     project.change(&ProjectChange {
         restoring: Some(String::new()),
-        restored,
+        restored: images.services.clone(),
+        shared_tags: images.shared_tags(),
         ..<_>::default()
     })?;
     explain_left_out(&mut manifest.left_out.iter(), "backup", ctx)?;
-    let kept = manifest.options.chunks_exact(2).filter(|it| it[0] != "-p").flatten();
-    let needs_name =
-        loaded.is_none() || files.name.is_some() || manifest.options.iter().any(|it| it == "-p");
-    let flags = needs_name
-        .then(|| format!("-p {name} "))
-        .into_iter()
-        .chain(kept.map(|it| argument(it) + " "));
-    ctx.print_line(&format!(
-        "Restored project {name}. Start it with 'skep compose {}up -d'.",
-        String::from_iter(flags)
-    ))
+    images.check_available(&plan.command, ctx)?;
+    ctx.print_line(&format!("Restored project {name}. Start it with '{} up -d'.", plan.command))
 }
 
-/// Finds the name and the node of each archive. A volume or image that is named after the project gets
-/// the project's new name.
-fn place<'a>(
-    manifest: &'a Manifest,
-    project: &str,
-    file: Option<&Project>,
-    directory: &Path,
-    cluster: &'a Cluster,
-    ctx: &Context,
-) -> Result<Vec<Import<'a>>, CliError> {
-    let home = std::env::var("HOME").ok();
-    let name_of = |SavedData { archive, source, .. }: &SavedData| {
-        let mut volumes = file.iter().flat_map(|it| it.root.entries_at("volumes"));
-        match archive.name.strip_prefix(&format!("{}_", manifest.project)) {
-            _ if !source.is_empty() => {
-                resolve_path(directory, home.as_ref(), source).display().to_string()
-            }
-            Some(rest) if volumes.all(|it| it.1.str_at("name") != Some(&archive.name)) => {
-                format!("{project}_{rest}")
-            }
-            Some(_) | None => archive.name.clone(),
-        }
-    };
-    let own = ctx.client.brief_info()?.swarm.node_id;
-    let live = || cluster.nodes.iter().filter(|it| it.status.state != NodeState::Down);
-    let mut imports = Vec::new();
-    for saved in &manifest.data {
-        let names =
-            Vec::from_iter(manifest.data.iter().filter(|it| it.group == saved.group).map(name_of));
-        let claimed = live().find(|node| {
-            copies(cluster)
-                .any(|it| it.claimed && it.node_id == node.id && names.contains(&it.name))
-        });
-        let tied = || live().find(|it| it.description.hostname == saved.node);
-        let node = claimed.or_else(tied).or_else(|| cluster.node(&own));
-        let name = name_of(saved);
-        if directory.starts_with(&name) {
-            return Err(plain(format!(
-                "the backup has data for {name}, which contains this directory: restore it elsewhere"
-            )));
-        }
-        imports.push(Import {
-            saved,
-            name,
-            node: node.ok_or_else(|| plain("this node is not in the swarm"))?,
-        });
-    }
-    Ok(imports)
+fn name_of(file: &Project) -> Option<&str> {
+    file.root.str_at("name")
 }
 
-fn copies(cluster: &Cluster) -> impl Iterator<Item = &ClusterVolume> {
-    cluster.volumes.iter().chain(&cluster.binds)
-}
-
-fn check_unused(project: &str, imports: &[Import<'_>], cluster: &Cluster) -> Result<(), CliError> {
-    if cluster.services.iter().any(|it| stack_of(&it.spec.labels) == Some(project)) {
+/// Refuses the name of a project that is deployed, or that has its folder elsewhere.
+fn check_name(targets: &Targets<'_>, backup: &BackupFolder) -> Result<(), CliError> {
+    let Targets { project, owners, directory, cluster, .. } = targets;
+    if let Some(folder) = owners.own_folders.last().filter(|_| !owners.is_own_folder(directory)) {
         return Err(plain(format!(
-            "project {project} is deployed: run 'skep compose -p {project} down' first, or restore a copy with another -p"
+            "project {project} has its folder at {} on {}, so nothing was changed. To replace that \
+             project, restore in its folder, or rename the folder first. To restore a copy here, run \
+             'skep compose -p {}-copy restore {}'",
+            escape::single_line(&folder.path),
+            folder.node_name,
+            argument(project),
+            argument(&backup.path.to_string_lossy())
         )));
     }
-    for Import { name, node, .. } in imports {
-        let used = copies(cluster).filter(|it| it.node_id == node.id && overlaps(&it.name, name));
+    if cluster.services.iter().any(|service| stack_of(&service.spec.labels) == Some(project)) {
+        return Err(plain(format!(
+            "project {project} is deployed: run 'skep compose -p {project} down' first, or restore \
+             a copy in another directory"
+        )));
+    }
+    Ok(())
+}
+
+/// Decides and checks everything. Only the unpacked folder changes.
+fn plan<'a>(
+    targets: &Targets<'a>,
+    staged: &mut Staged,
+    backup: &BackupFolder,
+    is_named: bool,
+) -> Result<Plan<'a>, CliError> {
+    let Targets { project, manifest, file, .. } = *targets;
+    staged.compare(manifest, file, &backup.path)?;
+    let imports = targets.place(staged)?;
+    let overrides = Overrides::find(targets, &imports, &targets.view(targets.local, staged))?;
+    let compose_files = file.map(|file| overrides.stage(file, staged)).transpose()?;
+    let compose_files = compose_files.unwrap_or_default();
+    let unnamed = staged.load(&manifest.options, None);
+    if project != manifest.project && unnamed.as_ref().and_then(name_of) == Some(&manifest.project)
+    {
+        staged.set_variable("COMPOSE_PROJECT_NAME", project)?;
+    }
+    // The folder may have new files now.
+    staged.compare(manifest, file, &backup.path)?;
+    check_folder(targets, staged, &targets.view(targets.local, staged))?;
+    check_unused(&imports, targets.cluster)?;
+    let configuration = changed_configuration(targets, staged, &imports);
+
+    let mut questions = Vec::from_iter(
+        staged.replaced.iter().map(|path| format!("{} {SET_ASIDE}.", path.display())),
+    );
+    questions.extend(
+        configuration
+            .iter()
+            .map(|copy| format!("{} on {} {SET_ASIDE}.", copy.name, copy.node_name)),
+    );
+    questions.extend(check_targets(&imports, targets.client)?);
+    questions.extend(imports.iter().filter_map(|import| {
+        let Redirect { from, owner } = import.redirect.as_ref()?;
+        let usage = match staged.outside_file(import.saved) {
+            Some(_) => ", and the copy reads it",
+            None => "",
+        };
+        Some(format!(
+            "{from} stays with {owner}{usage}. The backup's version goes to {}.",
+            import.name
+        ))
+    }));
+    questions.extend(overrides.empty.iter().map(|name| {
+        format!("{name} is not in the backup, so the copy gets an empty one of its own.")
+    }));
+    questions.extend(
+        compose_files
+            .last()
+            .map(|name| format!("{name} replaces these mounts, and .env selects that file.")),
+    );
+    let is_named = is_named || file.is_none();
+    let command = command(project, is_named, &manifest.options, &compose_files);
+    Ok(Plan { imports, configuration, questions, command })
+}
+
+/// `skep compose` with the options of the restored project. Any `files` replace those of the backup.
+fn command(project: &str, is_named: bool, options: &[String], files: &[String]) -> String {
+    let mut words = vec!["skep", "compose"];
+    if is_named || options.iter().any(|option| option == "-p") {
+        words.extend(["-p", project]);
+    }
+    words.extend(files.iter().flat_map(|file| ["-f", file]));
+    let is_kept = |flag: &str| flag != "-p" && (flag != "-f" || files.is_empty());
+    let kept = options.chunks_exact(2).filter(|option| is_kept(&option[0]));
+    words.extend(kept.flatten().map(String::as_str));
+    Vec::from_iter(words.into_iter().map(argument)).join(" ")
+}
+
+/// Refuses to merge the backup's folder into another project's files.
+fn check_folder(
+    targets: &Targets<'_>,
+    staged: &Staged,
+    view: &NodeView<'_>,
+) -> Result<(), CliError> {
+    if targets.owners.is_own_folder(targets.directory) {
+        return Ok(());
+    }
+    for path in staged.changed_paths() {
+        if let Some(owner) = view.owner_of_entry(&path.to_string_lossy()) {
+            return Err(plain(format!(
+                "{} belongs to {owner}, so nothing was changed: restore into a new directory",
+                escape::single_line(&path.to_string_lossy())
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_unused(imports: &[Import<'_>], cluster: &Cluster) -> Result<(), CliError> {
+    for Import { name, real_name, node, .. } in imports {
+        let used = copies(cluster).filter(|copy| {
+            copy.node_id == node.id && [name, real_name].iter().any(|it| overlaps(&copy.name, it))
+        });
         if let Some(user) = used
-            .flat_map(|it| &it.services)
-            .find(|it| cluster.service(it).is_some_and(|it| !it.spec.stopped))
+            .flat_map(|copy| &copy.services)
+            .find(|user| cluster.service(user).is_some_and(|service| !service.spec.stopped))
         {
             return Err(plain(format!(
                 "service {user} uses {name}, so nothing was changed: stop it first"
@@ -189,28 +252,49 @@ fn check_unused(project: &str, imports: &[Import<'_>], cluster: &Cluster) -> Res
     Ok(())
 }
 
-/// Checks the space, and lists what needs the user's consent.
-fn check_targets(
-    imports: &[Import<'_>],
+/// The backup has configuration only in its folder, and `up` keeps an edit on another node.
+fn changed_configuration<'a>(
+    targets: &Targets<'a>,
     staged: &Staged,
-    directory: &Path,
-    ctx: &Context,
-) -> Result<Vec<String>, CliError> {
-    let aside = "is renamed to NAME.replaced-DATE-N";
-    let mut lines =
-        Vec::from_iter(staged.replaced.iter().map(|it| format!("{} {aside}.", it.display())));
-    for id in BTreeSet::from_iter(imports.iter().map(|it| &it.node.id)) {
-        let own = Vec::from_iter(imports.iter().filter(|it| it.node.id == *id));
-        let (needs, host) = (
-            Vec::from_iter(own.iter().map(|it| (it.name.clone(), it.saved.archive.bytes))),
-            &own[0].node.description.hostname,
+    imports: &[Import<'_>],
+) -> Vec<&'a ClusterVolume> {
+    let digest = |node: &Client, path: &str| {
+        let status =
+            node.get::<DataStatus>(&format!("/skep/data?version=true&name={}", encode(path)));
+        Some(status.ok()?.version?.digest)
+    };
+    let differs = |copy: &ClusterVolume| {
+        let unpacked = staged.mounted_source(Path::new(&copy.name))?;
+        let restored = digest(targets.client, &unpacked.to_string_lossy())?;
+        Some(restored != digest(&targets.client.on_node(&copy.node_id), &copy.name)?)
+    };
+    let is_configuration = |copy: &ClusterVolume| {
+        copy.claimed
+            && !copy.written
+            && copy.node_id != targets.local.id
+            && targets.owners.own.iter().any(|own| own.name == copy.name)
+            && !imports.iter().any(|import| overlaps(&import.name, &copy.name))
+    };
+    let binds = targets.cluster.binds.iter();
+    binds.filter(|copy| is_configuration(copy) && differs(copy) == Some(true)).collect()
+}
+
+/// Checks the space, and lists the imports that need the user's consent.
+fn check_targets(imports: &[Import<'_>], client: &Client) -> Result<Vec<String>, CliError> {
+    let mut lines = Vec::new();
+    for id in BTreeSet::from_iter(imports.iter().map(|import| &import.node.id)) {
+        let own = Vec::from_iter(imports.iter().filter(|import| import.node.id == *id));
+        let host = &own[0].node.description.hostname;
+        let needs = Vec::from_iter(
+            own.iter().map(|import| (import.real_name.clone(), import.saved.archive.bytes)),
         );
-        for ((name, _), status) in
-            needs.iter().zip(data::check_space(&ctx.client.on_node(id), host, &needs)?)
-        {
-            let is_outside = is_bind(name) && !contains(&directory.to_string_lossy(), name);
+        let statuses = data::check_space(&client.on_node(id), host, &needs)?;
+        for (Import { real_name: name, is_outside, .. }, status) in own.into_iter().zip(statuses) {
             lines.extend(match (status.has_content, is_bind(name)) {
-                (true, true) => Some(format!("{name} on {host} {aside}.")),
+                (true, true) if *is_outside => {
+                    Some(format!("{name} on {host} {SET_ASIDE}, outside this directory."))
+                }
+                (true, true) => Some(format!("{name} on {host} {SET_ASIDE}.")),
                 (true, false) => {
                     Some(format!("WARNING: the content of volume {name} on {host} is deleted."))
                 }
@@ -219,25 +303,68 @@ fn check_targets(
             });
         }
     }
-    Ok(lines.iter().map(|it| escape::single_line(it).into_owned()).collect())
+    Ok(lines)
+}
+
+fn warn_of_privileges(
+    manifest: &Manifest,
+    backup: &BackupFolder,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    for archive in manifest.data.iter().map(|data| &data.archive).chain([&manifest.files]) {
+        let path = backup.path_of(archive);
+        let found =
+            Privileged::find(File::open(&path).map_err(failed(&path))?).map_err(|error| {
+                let cause = error.full_text();
+                plain(format!("cannot use {}, so nothing was changed: {cause}", path.display()))
+            })?;
+        if found.count > 0 {
+            ctx.print_error(&escape::single_line(&format!(
+                "WARNING: the restore of {} creates setuid or setgid root files or device nodes: \
+                 {} in all, such as {}",
+                archive.name, found.count, found.first
+            )))?;
+        }
+    }
+    Ok(())
+}
+
+fn write(
+    targets: &Targets<'_>,
+    plan: &Plan<'_>,
+    staged: Staged,
+    backup: &BackupFolder,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    staged.merge()?;
+    for archive in &plan.imports {
+        import(archive, backup, targets.cluster, ctx)?;
+    }
+    if targets.manifest.is_folder_data {
+        choose_copy(&targets.directory.to_string_lossy(), "self", targets.cluster, ctx)?;
+    }
+    plan.configuration.iter().try_for_each(|copy| send_configuration(copy, ctx))
 }
 
 fn import(
-    Import { saved, name, node }: &Import<'_>,
+    Import { saved, name, real_name: expected, node, .. }: &Import<'_>,
     backup: &BackupFolder,
     cluster: &Cluster,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    ctx.print_line(&format!(
-        "Restoring {} on {}",
-        escape::single_line(name),
-        node.description.hostname
-    ))?;
+    let (client, host) = (ctx.client.on_node(&node.id), &node.description.hostname);
+    // An earlier archive may have brought a link. The next run sees it, and decides again.
+    let actual = real_name(&client, name)?;
+    if actual != *expected {
+        let text = format!("{name} on {host} now leads to {actual}, so it was not written");
+        return Err(plain(escape::single_line(&text).into_owned()));
+    }
+    ctx.print_line(&format!("Restoring {} on {host}", escape::single_line(name)))?;
     let path = backup.path_of(&saved.archive);
     let mut reader = ProgressBar::new("Restoring", Some(saved.archive.bytes))
         .reader(File::open(&path).map_err(failed(&path))?);
     let payload = Payload::Tar { reader: &mut reader, source_name: &saved.archive.file };
-    ctx.client.on_node(&node.id).stream(
+    client.stream(
         "PUT",
         &format!("/skep/volumes/{}/archive?replace=true", encode(name)),
         payload,
@@ -247,6 +374,17 @@ fn import(
         return Err(plain(format!("the leader has not learnt of volume {name}")));
     }
     choose_copy(name, &node.id, cluster, ctx)
+}
+
+/// Replaces another node's copy of configuration with the restored one.
+fn send_configuration(copy: &ClusterVolume, ctx: &mut Context) -> Result<(), CliError> {
+    let ClusterVolume { name, node_id, node_name, .. } = copy;
+    ctx.print_line(&format!("Restoring {} on {node_name}", escape::single_line(name)))?;
+    let route = format!("/skep/volumes/{}/archive", encode(name));
+    let body = ctx.client.stream("GET", &format!("{route}?noPause=true"), Payload::None)?.body;
+    let mut reader = ExportStream::new(body, None, ProgressBar::new("Restoring", None));
+    let payload = Payload::Tar { reader: &mut reader, source_name: name };
+    ctx.client.on_node(node_id).stream("PUT", &format!("{route}?update=true"), payload).map(drop)
 }
 
 /// Gives up the other nodes' copies, which may have newer generations.

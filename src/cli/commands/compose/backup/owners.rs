@@ -1,0 +1,142 @@
+//! Finds the folders, volumes and binds that belong to other projects than the one being restored.
+//!
+//! The *original* is the project of which the backup was made, if the restore has another name. It
+//! counts while it has services or a folder, so also while it is stopped or down.
+
+use std::path::Path;
+
+use crate::base::collections::BTreeSet;
+use crate::cli::client::project::ProjectClient;
+use crate::cli::client::{Client, data};
+use crate::cli::deploy::cluster::Cluster;
+use crate::cli::deploy::spec::stack_of;
+use crate::cli::error::CliError;
+use crate::model::engine::project::ProjectFolder;
+use crate::model::engine::project_backup::Manifest;
+use crate::model::engine::volume::ClusterVolume;
+use crate::model::local_data::{contains, overlaps};
+
+/// A volume or a path of another project.
+pub(super) struct Foreign {
+    pub name: String,
+    /// Such as `project shop` or `service backup`.
+    pub owner: String,
+    /// Everything below the path has the same owner. Any other mount may belong to a tool that sees
+    /// the data of many projects.
+    pub is_exclusive: bool,
+}
+
+impl Foreign {
+    /// Whether writing `target` changes it. Both names are resolved on one node.
+    pub(super) fn is_changed_by(&self, target: &str) -> bool {
+        if self.is_exclusive { overlaps(&self.name, target) } else { contains(target, &self.name) }
+    }
+}
+
+pub(super) struct Owners {
+    /// The original still exists in this cluster.
+    pub has_original: bool,
+    pub foreign: Vec<Foreign>,
+    /// The copies that the restored project has claimed.
+    pub own: Vec<ClusterVolume>,
+    /// The folders from which the restored project was deployed, and which still exist.
+    pub own_folders: Vec<ProjectFolder>,
+}
+
+impl Owners {
+    pub(super) fn fetch(
+        project: &str,
+        manifest: &Manifest,
+        cluster: &Cluster,
+        client: &Client,
+    ) -> Result<Self, CliError> {
+        let deployed =
+            BTreeSet::from_iter(cluster.services.iter().filter_map(|it| stack_of(&it.spec.labels)));
+        let mut projects = deployed.clone();
+        projects.extend([project, manifest.project.as_str()]);
+        let mut owners = Self {
+            has_original: false,
+            foreign: Vec::new(),
+            own: Vec::new(),
+            own_folders: existing_folders(project, cluster, client)?,
+        };
+        for other in projects.iter().filter(|other| **other != project) {
+            let folders = existing_folders(other, cluster, client)?;
+            if *other == manifest.project && (deployed.contains(other) || !folders.is_empty()) {
+                owners.has_original = true;
+                let saved = manifest.data.iter().map(|data| &data.archive.name);
+                for name in saved.chain(manifest.left_out.iter().map(|data| &data.name)) {
+                    owners.add(name, format!("project {other}"), true);
+                }
+            }
+            for folder in folders {
+                owners.add(&folder.path, format!("project {other}"), true);
+            }
+        }
+        for copy in copies(cluster) {
+            for service in copy.claimed_by.iter().chain(&copy.services) {
+                match project_of(service, &projects, cluster) {
+                    Some(owner) if owner == project => owners.own.push(copy.clone()),
+                    Some(owner) if owner == manifest.project && !owners.has_original => {}
+                    Some(owner) => {
+                        owners.add(
+                            &copy.name,
+                            format!("project {owner}"),
+                            owner == manifest.project,
+                        );
+                    }
+                    None => owners.add(&copy.name, format!("service {service}"), false),
+                }
+            }
+        }
+        Ok(owners)
+    }
+
+    fn add(&mut self, name: &str, owner: String, is_exclusive: bool) {
+        if !self.foreign.iter().any(|it| it.name == name && it.is_exclusive >= is_exclusive) {
+            self.foreign.push(Foreign { name: name.to_owned(), owner, is_exclusive });
+        }
+    }
+
+    /// Whether the restored project was deployed from this path before.
+    pub(super) fn is_own_folder(&self, directory: &Path) -> bool {
+        self.own_folders.iter().any(|folder| Path::new(&folder.path) == directory)
+    }
+}
+
+pub(super) fn copies(cluster: &Cluster) -> impl Iterator<Item = &ClusterVolume> {
+    cluster.volumes.iter().chain(&cluster.binds)
+}
+
+/// A removed service has left only its name, which starts with that of its project.
+fn project_of<'a>(
+    service: &str,
+    projects: &BTreeSet<&'a str>,
+    cluster: &'a Cluster,
+) -> Option<&'a str> {
+    if let Some(deployed) = cluster.service(service) {
+        return stack_of(&deployed.spec.labels);
+    }
+    let matching = projects.iter().filter(|project| service.starts_with(&format!("{project}_")));
+    matching.max_by_key(|project| project.len()).copied()
+}
+
+/// The folders in a project's record that have files. One on a node that is down does not count.
+fn existing_folders(
+    project: &str,
+    cluster: &Cluster,
+    client: &Client,
+) -> Result<Vec<ProjectFolder>, CliError> {
+    let mut folders = ProjectClient::new(client, project, &[]).state()?.folders;
+    let paths = Vec::from_iter(folders.iter().map(|folder| folder.path.clone()));
+    let statuses = data::inspect(client, &cluster.nodes, &paths, false);
+    folders.retain(|folder| {
+        let mut nodes =
+            cluster.nodes.iter().filter(|node| node.description.hostname == folder.node_name);
+        nodes.any(|node| {
+            let status = statuses.get(&folder.path).and_then(|by_node| by_node.get(&node.id));
+            status.and_then(Option::as_ref).is_some_and(|status| status.has_content)
+        })
+    });
+    Ok(folders)
+}

@@ -1,0 +1,242 @@
+//! Decides under which name, and on which node, a restore writes each archive.
+//!
+//! A group's data goes to the node that has claimed it, so that its standby stays valid. Otherwise it
+//! goes to the node to which it was tied, if the cluster has one of that name, or else to this node.
+//!
+//! **Invariant:** no target belongs to another project. Paths are compared as the target's node will
+//! resolve them, with the links of the restored folder in place. What would overwrite another
+//! project's data is *redirected*: a path into [`REDIRECTED`], and a volume to a name of this project.
+
+use std::path::Path;
+
+use super::files::Staged;
+use super::owners::{Foreign, Owners};
+use crate::base::collections::BTreeMap;
+use crate::cli::client::{Client, encode};
+use crate::cli::deploy::cluster::Cluster;
+use crate::cli::error::{CliError, plain};
+use crate::compose::project::{Project, resolve_path};
+use crate::compose::translate::clean;
+use crate::model::engine::node::Node;
+use crate::model::engine::project_backup::{Manifest, SavedData};
+use crate::model::engine::volume::DataStatus;
+use crate::model::local_data::contains;
+use crate::model::node::NodeState;
+use crate::model::volume::is_bind;
+
+/// The subdirectory of the restored folder that has the redirected paths.
+const REDIRECTED: &str = "restored-data";
+
+/// One archive, and where it goes.
+pub(super) struct Import<'a> {
+    pub saved: &'a SavedData,
+    pub name: String,
+    /// `name` without symbolic links.
+    pub real_name: String,
+    pub node: &'a Node,
+    pub is_outside: bool,
+    pub redirect: Option<Redirect>,
+}
+
+/// Why an archive does not go where the project's files expect it.
+pub(super) struct Redirect {
+    /// The name in those files.
+    pub from: String,
+    pub owner: String,
+}
+
+/// The restore, as far as the choice of its targets depends on it.
+pub(super) struct Targets<'a> {
+    pub project: &'a str,
+    pub directory: &'a Path,
+    pub manifest: &'a Manifest,
+    /// The project under its new name.
+    pub file: Option<&'a Project>,
+    pub owners: &'a Owners,
+    pub cluster: &'a Cluster,
+    pub local: &'a Node,
+    pub client: &'a Client,
+}
+
+/// The other projects' data and the restored folder, as one node resolves them.
+pub(super) struct NodeView<'a> {
+    targets: &'a Targets<'a>,
+    client: Client,
+    /// Only this node gets the files of the folder.
+    staged: Option<&'a Staged>,
+    directory: String,
+    foreign: Vec<Foreign>,
+}
+
+impl<'a> Targets<'a> {
+    pub(super) fn place(&self, staged: &Staged) -> Result<Vec<Import<'a>>, CliError> {
+        let original = staged.load(&self.manifest.options, Some(&self.manifest.project));
+        let named = self
+            .manifest
+            .data
+            .iter()
+            .map(|saved| (saved, self.name_of(saved, original.as_ref(), staged)));
+        let named = Vec::from_iter(named);
+        let mut views = BTreeMap::new();
+        let mut imports = Vec::new();
+        for (saved, name) in &named {
+            if staged.outside_file(saved).is_some_and(|file| file.equals(Path::new(name))) {
+                continue;
+            }
+            let group = named.iter().filter(|(other, _)| other.group == saved.group);
+            let node = self.node_of(saved, &Vec::from_iter(group.map(|(_, name)| name.as_str())));
+            let view = views.entry(&node.id).or_insert_with(|| self.view(node, staged));
+            let mut import = view.import(saved, name.clone(), node)?;
+            // A missing env file is nobody's data, and the copy cannot start without it.
+            let is_missing_file =
+                staged.outside_file(saved).is_some() && Path::new(name).symlink_metadata().is_err();
+            if let Some(owner) = view.owner_of(&import.name).filter(|_| !is_missing_file) {
+                import = view.import(saved, self.redirected(name), node)?;
+                if let Some(owner) = view.owner_of(&import.name) {
+                    return Err(plain(format!(
+                        "{} belongs to {owner}, so nothing was changed: restore into another directory",
+                        import.name
+                    )));
+                }
+                import.redirect = Some(Redirect { from: name.clone(), owner });
+            }
+            imports.push(import);
+        }
+        Ok(imports)
+    }
+
+    /// The name that the project's files give the data in the new directory.
+    fn name_of(&self, saved: &SavedData, original: Option<&Project>, staged: &Staged) -> String {
+        let name = &saved.archive.name;
+        let relative = staged.outside_file(saved).and_then(|file| file.relative.as_deref());
+        let source = Some(saved.source.as_str()).filter(|source| !source.is_empty()).or(relative);
+        if let Some(source) = source {
+            return self.bind_path(source);
+        }
+        if is_bind(name) {
+            return clean(Path::new(name)).display().to_string();
+        }
+        let in_file = || {
+            let key = volume_key(original?, name)?;
+            self.file?.root.get("volumes")?.get(key)?.str_at("name").map(str::to_owned)
+        };
+        let prefixed = || {
+            let rest = name.strip_prefix(&format!("{}_", self.manifest.project))?;
+            Some(format!("{}_{rest}", self.project))
+        };
+        in_file().or_else(prefixed).unwrap_or_else(|| name.clone())
+    }
+
+    /// The absolute path of a bind source as the Compose file has it.
+    pub(super) fn bind_path(&self, source: &str) -> String {
+        let home = std::env::var("HOME").ok();
+        resolve_path(self.directory, home.as_ref(), source).display().to_string()
+    }
+
+    /// The restored project's substitute for another project's volume or path.
+    fn redirected(&self, name: &str) -> String {
+        if is_bind(name) {
+            return self.bind_path(&redirected_source(name));
+        }
+        let key = self.file.and_then(|file| volume_key(file, name));
+        format!("{}_{}", self.project, key.unwrap_or(name))
+    }
+
+    fn node_of(&self, saved: &SavedData, group: &[&str]) -> &'a Node {
+        let live = || self.cluster.nodes.iter().filter(|node| node.status.state != NodeState::Down);
+        let is_member = |claimed: &str| {
+            group.iter().any(|name| claimed == *name || claimed == self.redirected(name))
+        };
+        let claimed = live().find(|node| {
+            let mut own = self.owners.own.iter();
+            own.any(|copy| copy.claimed && copy.node_id == node.id && is_member(&copy.name))
+        });
+        let tied = || live().find(|node| node.description.hostname == saved.node);
+        claimed.or_else(tied).unwrap_or(self.local)
+    }
+
+    pub(super) fn view<'v>(&'v self, node: &Node, staged: &'v Staged) -> NodeView<'v> {
+        let client = self.client.on_node(&node.id);
+        // A path on a disk that is not mounted keeps its name. No import writes to such a disk.
+        let resolve = |name: &str| real_name(&client, name).unwrap_or_else(|_| name.to_owned());
+        let directory = resolve(&self.directory.to_string_lossy());
+        let is_own_folder = self.owners.is_own_folder(self.directory);
+        let mut foreign = Vec::new();
+        for Foreign { name, owner, is_exclusive } in &self.owners.foreign {
+            let name = resolve(name);
+            // The user has chosen a directory below this path, or deploys two projects from one.
+            let is_around = contains(&name, &directory) && (name != directory || is_own_folder);
+            if !is_around {
+                foreign.push(Foreign { name, owner: owner.clone(), is_exclusive: *is_exclusive });
+            }
+        }
+        let staged = Some(staged).filter(|_| node.id == self.local.id);
+        NodeView { targets: self, client, staged, directory, foreign }
+    }
+}
+
+impl NodeView<'_> {
+    fn resolve(&self, name: &str) -> Result<String, CliError> {
+        match self.staged.filter(|_| is_bind(name)) {
+            Some(staged) => Ok(staged.resolve_after_merge(Path::new(name)).display().to_string()),
+            None => real_name(&self.client, name),
+        }
+    }
+
+    /// The other project whose data changes if the restored one writes to `name`. Under its own name, a
+    /// project also owns the data that it shares with others.
+    pub(super) fn owner_of(&self, name: &str) -> Option<String> {
+        let Targets { owners, manifest, project, directory, .. } = self.targets;
+        let real_name = self.resolve(name).unwrap_or_else(|_| name.to_owned());
+        let is_own = (owners.is_own_folder(directory)
+            && owners.own.iter().any(|copy| copy.name == name))
+            || contains(&self.directory, &real_name)
+            || name.starts_with(&format!("{project}_"));
+        if is_own && manifest.project == *project {
+            return None;
+        }
+        let found = self.foreign.iter().find(|foreign| foreign.is_changed_by(&real_name));
+        found.map(|foreign| foreign.owner.clone())
+    }
+
+    /// The other project that has files at `path` itself, which may be a link.
+    pub(super) fn owner_of_entry(&self, path: &str) -> Option<&str> {
+        let found = self.foreign.iter().find(|foreign| foreign.is_changed_by(path));
+        found.map(|foreign| foreign.owner.as_str())
+    }
+
+    fn import<'a>(
+        &self,
+        saved: &'a SavedData,
+        name: String,
+        node: &'a Node,
+    ) -> Result<Import<'a>, CliError> {
+        let real_name = self.resolve(&name)?;
+        if Path::new(&self.directory).starts_with(&real_name) {
+            return Err(plain(format!(
+                "the backup has data for {name}, which contains this directory: restore it elsewhere"
+            )));
+        }
+        let is_outside = is_bind(&name) && !contains(&self.directory, &real_name);
+        Ok(Import { saved, name, real_name, node, is_outside, redirect: None })
+    }
+}
+
+/// The bind source that replaces another project's absolute `path`.
+pub(super) fn redirected_source(path: &str) -> String {
+    format!("./{REDIRECTED}{path}")
+}
+
+fn volume_key<'a>(file: &'a Project, name: &str) -> Option<&'a str> {
+    let mut volumes = file.root.entries_at("volumes");
+    volumes.find(|(_, volume)| volume.str_at("name") == Some(name)).map(|(key, _)| key)
+}
+
+/// A path without the symbolic links that the node has now. A volume keeps its name.
+pub(super) fn real_name(node: &Client, name: &str) -> Result<String, CliError> {
+    if !is_bind(name) {
+        return Ok(name.to_owned());
+    }
+    let status: DataStatus = node.get(&format!("/skep/data?name={}", encode(name)))?;
+    Ok(if status.real_path.is_empty() { name.to_owned() } else { status.real_path })
+}
