@@ -142,6 +142,7 @@ impl Backups<'_> {
         };
         if let Some(state) = &mut node.state {
             state.standby_copies = host.runtime.volumes().standby_copies(node.id);
+            state.moved_copies = host.runtime.volumes().moved_copies();
         }
         Ok(node)
     }

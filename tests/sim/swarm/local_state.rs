@@ -30,7 +30,8 @@ impl World {
 
     pub(super) fn report_local_state(&mut self, machine: usize, request: LocalStateRequest) {
         let LocalStateRequest { caller, epoch, mut node } = request;
-        let Ok(state) = self.machines[machine].node().local_state(epoch) else { return };
+        let Ok(mut state) = self.machines[machine].node().local_state(epoch) else { return };
+        state.moved_copies = self.machines[machine].runtime.volumes.moved_copies();
         node.state = Some(state);
         self.respond(machine, caller, MachineEvent::NodeReturned(node));
     }

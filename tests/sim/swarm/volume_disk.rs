@@ -208,6 +208,16 @@ impl VolumeDisk {
         self.persist_claims();
     }
 
+    /// The IDs of the copies that moves have published here or may still publish.
+    pub(crate) fn moved_copies(&self) -> BTreeMap<String, u64> {
+        let moved_copy = |(name, (move_id, transfer)): (&String, &(u64, Transfer))| {
+            let id = Stamp::of_move(*move_id, name).id;
+            let is_published = self.copies.get(name).is_some_and(|copy| copy.stamp.id == id);
+            (matches!(transfer, Transfer::Staged(_)) || is_published).then(|| (name.clone(), id))
+        };
+        self.transfers.iter().filter_map(moved_copy).collect()
+    }
+
     /// What the node reports: its volumes, and the IDs of the copies that the user has removed.
     pub(crate) fn report(&self) -> (Vec<NodeVolume>, Vec<u64>) {
         let describe = |(name, stamp): (&String, Stamp)| NodeVolume {

@@ -20,8 +20,7 @@
 //! - A restore marks an unfinished move as failed, and removes no copy. A forced cluster can
 //!   instead resume a move that the user had undone. If the source then starts from a disk image
 //!   made during that move, the move removes its copy, even if the user had removed the target's.
-//! - If the managers are lost between the end of a move's copy and its first use, that copy has no
-//!   generation and holds no service. A release may then start the backup's definition on it.
+//! - Data that the user imports after the node's merge, or promotes in a takeover, holds no service.
 //! - On an old disk image that is not detected yet, a deploy may create an empty volume although an
 //!   absent node has the data.
 //! - Workers follow the restore with the latest time.
@@ -34,7 +33,7 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::collections::BTreeSet;
+use crate::base::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use self::fences::{FenceRecord, exceeds};
 pub(crate) use self::merge::merge;
@@ -89,6 +88,10 @@ pub struct LocalState {
     /// The daemon reads these from the disk.
     #[serde(with = "Advisory::<9>")]
     pub standby_copies: Vec<ReportedCopy>,
+    /// The IDs of the copies that moves have brought to the node, by volume or bind source. They
+    /// include those that the request of a lost leader may still publish.
+    #[serde(with = "Advisory::<13>")]
+    pub moved_copies: BTreeMap<String, u64>,
 }
 
 /// A node that asks for a session, and may be ahead of the store.
@@ -117,6 +120,7 @@ impl LocalState {
             records: records.cloned().collect(),
             managers: managers.to_vec(),
             standby_copies: Vec::new(),
+            moved_copies: BTreeMap::new(),
         }
     }
 

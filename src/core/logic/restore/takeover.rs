@@ -52,8 +52,14 @@ pub fn restore_on(store: &mut Store, survivor: &ReturningNode, now: Wall) -> Res
     // The clock of a host without a network may be far behind.
     let now = store.nodes().map(|node| node.meta.updated).fold(now, Wall::max);
     let spec = store.node(id).map(|it| it.spec.clone()).unwrap_or_default();
-    // The merge compares the stored description with the current one.
-    let description = store.node(id).map_or(&survivor.description, |it| &it.description);
+    // The merge compares the stored description with the current one. The backup knows no copy of a
+    // node that has joined since.
+    let mut current = survivor.description.clone();
+    if survivor.state.is_some() {
+        current.volumes = None;
+        current.binds.clear();
+    }
+    let description = store.node(id).map_or(&current, |it| &it.description);
     let manager = Node {
         id,
         meta: Meta::default(),

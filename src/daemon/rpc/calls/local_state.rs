@@ -136,8 +136,11 @@ async fn send_state(shared: &Shared, mut connection: Connection) -> Result<(), C
     let Ok(state) = shared.ask(request).await else { return Ok(()) };
     let (runtime, node) = (Arc::clone(&shared.runtime), shared.node);
     let standby_copies = smol::unblock(move || runtime.volumes().standby_copies(node)).await;
+    let runtime = Arc::clone(&shared.runtime);
+    let moved_copies = smol::unblock(move || runtime.volumes().moved_copies()).await;
     let encode = |state: LocalState| {
-        let encoded = LocalState { standby_copies, ..state }.encode(connection.level());
+        let encoded =
+            LocalState { standby_copies, moved_copies, ..state }.encode(connection.level());
         encoded.map_err(|err| Refusal::Other(error_chain::format(&err)))
     };
     match state.and_then(encode) {

@@ -11,6 +11,7 @@
 //! | A scheduled job changed or went   | It is held if the node has its data                      |
 //! | A job was created, and has ended  | It is lost, and the record lists it                      |
 //! | A volume moved                    | The claims follow the task that writes to it             |
+//! | A move or import brought a copy   | The service is held, even if no task has used that copy  |
 //! | Another copy came into use        | The claimed copy's tasks wait until the user chooses     |
 //! | A task claimed its data           | The claim is stored, so that the node keeps checking it  |
 //! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
@@ -88,7 +89,8 @@ pub(crate) fn merge(
         now,
     };
     let stored = merge.put_node(node);
-    merge.record_lost_generations(&stored, store.node(node.id).map(AsRef::as_ref));
+    let known = store.node(node.id).map(AsRef::as_ref);
+    merge.record_lost_generations(&stored, known);
     if let Some(state) = &node.state {
         merge.add_peers(state, &removed);
         merge.update_known_tasks(node.id, &state.tasks);
@@ -109,7 +111,7 @@ pub(crate) fn merge(
                 }
             }
         }
-        merge.hold_waiting(&stored, &state.tasks);
+        merge.hold_waiting(&stored, &state.tasks, &unknown_copies(&stored, state, known));
         merge.record_lost_jobs(&stored, &state.tasks);
         merge.add_standbys(node.id, &state.standby_copies);
     }
@@ -122,6 +124,20 @@ pub(crate) fn merge(
 pub(super) fn removed_nodes(store: &Store) -> Vec<NodeId> {
     let trust = store.resource_named(cluster_trust::RESOURCE_KIND, cluster_trust::RESOURCE_NAME);
     trust.and_then(|it| ClusterTrust::decode(&it.payload).ok()).map_or(Vec::new(), |it| it.removed)
+}
+
+/// The data of which the node got a copy at a time that the store has lost. `known` is the node as the
+/// store last saw it. Only the ID reveals such a copy, because it has no generation before its first use.
+fn unknown_copies(node: &Node, state: &LocalState, known: Option<&Node>) -> BTreeSet<String> {
+    let described = node.description.copies().map(|copy| (&copy.name, copy.stamp.id));
+    let moved = state.moved_copies.iter().map(|(name, id)| (name, *id));
+    let is_unknown = |name: &str, id: u64| {
+        let known_id = known.and_then(|known| known.volume(name)).map(|copy| copy.stamp.id);
+        // A copy without an ID cannot be compared.
+        id != 0 && known_id.is_none_or(|known_id| known_id != 0 && known_id != id)
+    };
+    let unknown = described.chain(moved).filter(|(name, id)| is_unknown(name, *id));
+    unknown.map(|(name, _)| name.clone()).collect()
 }
 
 /// A merge in progress.
@@ -227,8 +243,8 @@ impl Merge {
     }
 
     /// Holds the services that would start a task on the node's data. A lost definition may have
-    /// written to it, even if the node no longer has that task.
-    fn hold_waiting(&mut self, node: &Node, reported: &[Task]) {
+    /// written to it, even if the node no longer has that task, or got the data from another node.
+    fn hold_waiting(&mut self, node: &Node, reported: &[Task], unknown_copies: &BTreeSet<String>) {
         let is_on_node = |name: &String| {
             let record = self.store.volume(name);
             let generation = node.volume(name).map(|it| it.stamp.generation);
@@ -238,8 +254,8 @@ impl Merge {
                     || generation > record.generation
                     || (generation > 0 && generation == record.lost_generation)
             };
-            record.is_claimed_on(node.id)
-                || (generation.is_some_and(is_used) && !self.is_promoted_away(name, node.id))
+            let may_be_newer = generation.is_some_and(is_used) || unknown_copies.contains(name);
+            record.is_claimed_on(node.id) || (may_be_newer && !self.is_promoted_away(name, node.id))
         };
         let is_waiting = |service: &&Arc<Service>| {
             let tasks = || self.store.tasks_of_service(service.id);

@@ -5,7 +5,7 @@ use crate::model::local_data::DataLabels;
 use crate::model::object::ObjectId;
 use crate::model::service::{Mount, MountKind};
 
-const NAMES: [&str; 2] = ["db", "/srv/db"];
+pub(super) const NAMES: [&str; 2] = ["db", "/srv/db"];
 
 /// A running task of `web` that writes to this volume or bind source.
 fn writer(id: u128, node: u128, name: &str) -> Task {
@@ -21,7 +21,7 @@ fn writer(id: u128, node: u128, name: &str) -> Task {
 }
 
 /// Restores a backup in which task 10 writes to generation 2 of the data, on node 2.
-fn restored_with(name: &str) -> Store {
+pub(super) fn restored_with(name: &str) -> Store {
     let mut service = Service { spec_version: 7, ..fixture::service(1, "web") };
     service.spec.task = writer(10, 2, name).spec;
     DataLabels { binds: vec![NAMES[1].into()], ..<_>::default() }.write(&mut service.spec.labels);

@@ -1,6 +1,7 @@
 //! Tests of the rebuilt store, and of merges in each order in which nodes can return.
 
 mod data;
+mod moved_copies;
 
 use super::*;
 use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};

@@ -33,12 +33,14 @@ use self::state::{Phase, State};
 pub(super) use self::state::{Transfers, sync_dir};
 use super::{DATA_DIR, Volumes, check_name};
 use crate::archive::open_child_on_same_mount;
+use crate::base::collections::BTreeMap;
 use crate::base::id::{ClusterId, TaskId};
 use crate::host::disk;
 use crate::host::runtime::error::RuntimeError;
 use crate::host::transfer::{Channel, Message, Operation, PassError, Request};
 use crate::model::standby::{FailureKind, NodeRequest};
 use crate::model::volume::is_bind;
+use crate::model::volume_copy::Stamp;
 
 /// The directory in `volumes` with the states and staging copies.
 pub(super) const TRANSFERS_DIR: &str = "_transfers";
@@ -112,6 +114,19 @@ impl Volumes {
             log::debug!("cannot respond to a volume transfer request: {error}");
         }
         result.inspect_err(|error| log::debug!("a volume transfer request failed: {error}")).ok()?
+    }
+
+    /// The IDs of the copies that moves have published here or may still publish, by volume or bind
+    /// source.
+    pub(crate) fn moved_copies(&self) -> BTreeMap<String, u64> {
+        let states = self.transfers.lock().states.clone();
+        let moved_copy = |(name, state): (String, State)| {
+            let id = Stamp::of_move(state.id, &name).id;
+            let is_staged = matches!(state.phase, Phase::Verified { .. });
+            let is_published = self.index().stamp(&name).is_some_and(|stamp| stamp.id == id);
+            (is_staged || is_published).then_some((name, id))
+        };
+        states.into_iter().filter_map(moved_copy).collect()
     }
 
     /// Opens a volume's data, unless it is behind a mount point or a symbolic link.

@@ -295,3 +295,21 @@ fn the_state_has_golden_bytes() {
     expect_test::expect_file!["../../../../../../tests/data/wire/volume-transfer-1.hex"]
         .assert_eq(&lines.concat());
 }
+
+#[test]
+fn a_target_reports_the_moved_copy_from_its_final_pass_until_its_removal() {
+    let [source, mut target] = Node::pair("report");
+    let reported = |node: &Node| Vec::from_iter(node.volumes.moved_copies());
+    let expected = [("db".to_owned(), crate::model::volume_copy::Stamp::of_move(5, "db").id)];
+    copy(&source, &target, 5, false).unwrap();
+    assert_eq!(reported(&target), []);
+    copy(&source, &target, 5, true).unwrap();
+    target.restart();
+    assert_eq!(reported(&target), expected);
+    assert_eq!(reported(&source), []);
+    target.request(5, Operation::Publish).unwrap();
+    assert_eq!(reported(&target), expected);
+    remove_tree(&target.root.join("db")).unwrap();
+    target.restart();
+    assert_eq!(reported(&target), []);
+}
