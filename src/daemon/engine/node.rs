@@ -22,8 +22,8 @@ use crate::host::{floating_ip, usage};
 use crate::logic::image_gc;
 use crate::logic::worker::io::RefusedPort;
 use crate::model::engine::diagnosis::{
-    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_PORT,
-    KIND_STALLED, Warning,
+    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_OUTDATED_COPY,
+    KIND_PORT, KIND_STALLED, Warning,
 };
 use crate::model::engine::usage::Usage;
 use crate::model::protocol::control::DataplaneStats;
@@ -125,8 +125,9 @@ impl LocalNode for Handle {
             network.into_iter().chain(floating_ip).map(|text| Warning::new(KIND_NETWORK, text));
         let config = self.shared.host.config_warnings.iter().cloned();
         let other = refusal.into_iter().chain(self.runtime().apparmor_warning()).chain(config);
-        let other = other.chain(self.runtime().set_superseded_aside());
         let other = other.map(|text| Warning::new(KIND_OTHER, text));
+        let outdated = self.runtime().set_superseded_aside().into_iter();
+        let other = other.chain(outdated.map(|text| Warning::new(KIND_OUTDATED_COPY, text)));
         let disk = disk.map(|text| Warning::new(KIND_DISK, text));
         let memory = (!self.host_info().can_limit("memory"))
             .then(|| Warning::new(KIND_MEMORY_LIMIT, prerequisites::memory_warning()));

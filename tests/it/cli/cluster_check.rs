@@ -163,7 +163,8 @@ fn the_problems_of_the_dashboard_fail_only_the_strict_check() {
 fn json_names_each_subject_once_and_needs_no_quorum() {
     let mut cluster = cluster("pending:5");
     cluster["usage"]["DiskAvailable"] = 5.into();
-    cluster["check"]["ServiceWarnings"] = json!(["service web: its last run failed"]);
+    cluster["check"]["ServiceWarnings"] =
+        json!(["service web: its last run failed: retry with 'skep service run web'"]);
     cluster["check"]["Standbys"] = json!([{"Name": "/srv/data", "State": "behind"}]);
     let found = problems(&serve(&cluster));
     let subjects: Value = found.iter().map(|row| row["Subjects"].clone()).collect();

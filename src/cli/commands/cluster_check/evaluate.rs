@@ -2,7 +2,7 @@
 
 use super::findings::Verdict::{Failed, Info, NotChecked, Problem, Warning};
 use super::findings::{Findings, count_nodes};
-use super::{CheckedNode, Report, Unchecked, ports, problems};
+use super::{CheckedNode, Report, Unchecked, ports, problems, remedies};
 use crate::base::duration::format_duration;
 use crate::base::units::human_size_3;
 use crate::cli::commands::{health, standby};
@@ -35,19 +35,17 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         let name = text.split([' ', ':']).nth(1).unwrap_or_default();
         findings.add_named("services", Failed, name, text, "");
     }
+    let members = Vec::from_iter(nodes.iter().map(|node| &node.member));
     for it in &cluster.standbys {
         let subject = format!("{} on {}", it.name, standby::summary(it));
         for notice in &it.notices {
             findings.add_named("standbys", Warning, &it.name, &format!("{subject}: {notice}"), "");
         }
-        match it.warning() {
-            Some(warning) => findings.add_named(
-                "standbys",
-                Failed,
-                &it.name,
-                &format!("{subject}: {warning}"),
-                "see 'skep help standby'",
-            ),
+        match remedies::of_standby(it, &members) {
+            Some(remedies::Alarm { text, remedy }) => {
+                let text = format!("{subject}: {text}");
+                findings.add_named("standbys", Failed, &it.name, &text, &remedy);
+            }
             None => {
                 findings.add_named("standbys", super::findings::Verdict::Ok, &it.name, &subject, "")
             }
@@ -103,7 +101,7 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
                 Failed,
                 "down, so nothing was checked",
                 "Start the machine and its daemon ('systemctl start skep'), or remove the node \
-                 with 'skep node rm'.",
+                 with 'skep node rm NODE'.",
             ),
             Err(Unchecked::Unreachable(reason)) => add(
                 Failed,
@@ -119,8 +117,8 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
             _ if is_down => add(
                 Failed,
                 "down, although its daemon responds",
-                "Allow its outbound 2377/tcp to the managers, and read its log with \
-                 'journalctl -u skep'.",
+                "Allow its outbound 2377/tcp to the managers, for example with 'ufw allow out \
+                 2377/tcp', and read its log with 'journalctl -u skep'.",
             ),
             _ => {}
         }
@@ -218,15 +216,14 @@ fn name_servers(findings: &mut Findings, nodes: &[Responder<'_>]) {
         }
         for server in servers.iter().filter(|server| !server.error.is_empty()) {
             let text = format!("name server {}: {}", server.addr, server.error);
-            let remedy = "Start that server, allow 53/udp to it, or replace it in /etc/resolv.conf \
-                          or in the DHCP settings.";
+            let remedy = "Start that server, allow 53/udp to it, or replace it in the DHCP settings \
+                          or with 'sudoedit /etc/resolv.conf'.";
             findings.add("DNS", Failed, &node.name, &text, remedy);
         }
     }
     findings.pass("DNS", &format!("the name servers of {} respond", count_nodes(nodes.len())));
 }
 
-/// The text of a warning includes its remedy.
 fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
     for (check, is_port) in [("published ports", true), ("node warnings", false)] {
         for (node, report) in nodes {
@@ -237,7 +234,9 @@ fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
                     true => Failed,
                     false => Warning,
                 };
-                findings.add(check, verdict, &node.name, &warning.text, "");
+                let remedy = (verdict != Warning).then(|| remedies::of_warning(warning));
+                let remedy = remedy.unwrap_or_default();
+                findings.add(check, verdict, &node.name, &warning.text, &remedy);
             }
         }
         let none = if is_port { "none refused" } else { "none" };

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::remedies::names_command;
 use crate::cli::node_warnings::sanitize;
 use crate::cli::output::table::{align, natural_cmp};
 
@@ -17,6 +18,18 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
+    const fn is_problem(self) -> bool {
+        matches!(self, Self::Problem | Self::Failed)
+    }
+
+    /// Enforces the invariant of [`super::remedies`] in debug builds.
+    fn check_remedy(self, text: &str, remedy: &str) {
+        debug_assert!(
+            !self.is_problem() || names_command(remedy) || names_command(text),
+            "this alarm names no command that ends it: {text} {remedy}"
+        );
+    }
+
     const fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -49,7 +62,7 @@ impl Row {
     }
 
     const fn is_problem(&self) -> bool {
-        matches!(self.verdict, Verdict::Problem | Verdict::Failed)
+        self.verdict.is_problem()
     }
 }
 
@@ -74,6 +87,7 @@ impl Findings {
         text: &str,
         remedy: &str,
     ) {
+        verdict.check_remedy(text, remedy);
         let (text, remedy) = (sanitize(text), sanitize(remedy));
         let is_same = |row: &Row| (row.check, row.verdict, &row.text) == (check, verdict, &text);
         let index = self.rows.iter().position(is_same).unwrap_or(self.rows.len());
@@ -96,6 +110,7 @@ impl Findings {
         text: &str,
         remedy: &str,
     ) {
+        verdict.check_remedy(text, remedy);
         let (name, text, remedy) = (Some(sanitize(name)), sanitize(text), sanitize(remedy));
         self.rows.push(Row { check, verdict, nodes: Vec::new(), name, text, remedy });
     }

@@ -7,6 +7,7 @@ mod evaluate;
 mod findings;
 mod ports;
 mod problems;
+mod remedies;
 #[cfg(test)]
 mod tests;
 
@@ -113,7 +114,8 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
         Some(Ok(state)) => problems::of_state(&mut findings, &state, &nodes, now_micros()),
         Some(Err(error)) => {
             let text = format!("cannot read their state: {error}");
-            findings.add("services", Verdict::Problem, "", &text, "Run the check again.");
+            let remedy = "Run the check again. If this stays, run 'systemctl restart skep' here.";
+            findings.add("services", Verdict::Problem, "", &text, remedy);
         }
         None => {
             let text = "their state is not known without a leader";

@@ -40,7 +40,8 @@ pub(super) fn evaluate(findings: &mut Findings, nodes: &[Responder<'_>]) {
                 match probe.error.as_str() {
                     "" if is_unused => {
                         let text = "no proxy runs yet, but another program accepts connections";
-                        let remedy = "Find it with 'ss -ltnp sport = :7947' and stop it.";
+                        let remedy = "Find it with 'ss -ltnp sport = :7947', and stop it with \
+                                      'systemctl disable --now UNIT' or 'kill PID'.";
                         findings.add(check, Verdict::Failed, &target.name, text, remedy);
                     }
                     REFUSED if is_unused => {

@@ -18,11 +18,13 @@ pub(super) struct ClusterState {
 pub(super) fn of_usage(findings: &mut Findings, nodes: &[Responder<'_>]) {
     for (node, report) in nodes {
         if let Some(Health { reason, .. }) = health::node::low_memory(&report.usage) {
-            let remedy = "Find the largest tasks with 'skep stats', and limit or move them.";
+            let remedy = "Find the largest tasks with 'skep stats'. Move them, or limit them with \
+                          'skep service update --limit-memory SIZE SERVICE'.";
             findings.add("memory", Verdict::Problem, &node.name, &reason, remedy);
         }
         if let Some(Health { reason, .. }) = health::node::hot(&report.usage) {
-            let remedy = "Improve the cooling, or find the busy tasks with 'skep stats'.";
+            let remedy = "Improve the cooling, or find the busy tasks with 'skep stats' and limit \
+                          them with 'skep service update --limit-cpu CPUS SERVICE'.";
             findings.add("temperature", Verdict::Problem, &node.name, &reason, remedy);
         }
     }
@@ -40,7 +42,8 @@ pub(super) fn of_state(
         if let Some(health) = node.map(health::node::of_state).filter(Health::is_problem)
             && !findings.has_failed("nodes", name)
         {
-            let remedy = "Read the node's log with 'journalctl -u skep'.";
+            let remedy = "On the node, find the cause with 'journalctl -u skep', and reconnect it \
+                          with 'systemctl restart skep'.";
             findings.add("nodes", Verdict::Problem, name, &describe(&health), remedy);
         }
     }
@@ -49,8 +52,10 @@ pub(super) fn of_state(
         let (name, health) = (&service.spec.name, health::service::rate(service, &tasks, now));
         if health.is_problem() && !findings.has_failed("services", name) {
             let text = format!("service {name}: {}", describe(&health));
-            let remedy =
-                format!("See 'skep service ps --no-trunc {name}' and 'skep service logs {name}'.");
+            let remedy = format!(
+                "See 'skep service ps --no-trunc {name}' and 'skep service logs {name}'. Correct \
+                 the cause, and then deploy it again or run 'skep service update --force {name}'."
+            );
             findings.add_named("services", Verdict::Problem, name, &text, &remedy);
         }
     }

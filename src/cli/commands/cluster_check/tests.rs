@@ -247,7 +247,11 @@ fn nodes_without_results_and_versions() {
             },
             &["nodes not checked n1: an older release", "versions FAILED n1: version 0.9.0,"],
         ),
-        (3, |it| it.cluster.service_warnings = vec!["held".into()], &["services FAILED held"]),
+        (
+            3,
+            |it| it.cluster.service_warnings = vec!["held: run 'skep service rm a'".into()],
+            &["services FAILED held"],
+        ),
         (3, |it| it.cluster.feature_level = 5, &["versions warning the cluster is at feature"]),
     ]);
 }

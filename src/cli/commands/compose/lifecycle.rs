@@ -11,6 +11,7 @@ use crate::cli::deploy::options::{DeployOptions, Goal};
 use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::deploy::plan::{Plan, order, restarts};
 use crate::cli::deploy::spec::{dependencies, key_of};
+use crate::cli::deploy::wait::paused;
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::Diagnostics;
@@ -26,7 +27,11 @@ pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Resu
     let goal = if args.wait { Goal::Healthy } else { Goal::Started };
     startable(project, &names)?;
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
-    roll_out(ctx, project, &names, DeployOptions { goal, timeout, ..<_>::default() })
+    roll_out(ctx, project, &names, DeployOptions { goal, timeout, ..<_>::default() })?;
+    if args.wait {
+        paused::check_none(&ctx.client, &project.name, &Vec::from_iter(names))?;
+    }
+    Ok(())
 }
 
 /// Starts only the services with these full names.

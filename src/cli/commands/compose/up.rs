@@ -12,6 +12,7 @@ use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy};
 use crate::cli::deploy::select::{full_names, load_stack, position};
 use crate::cli::deploy::spec::container;
+use crate::cli::deploy::wait::paused;
 use crate::cli::deploy::{self, cluster, deploy};
 use crate::cli::error::{CliError, plain};
 use crate::compose::project::is_enabled;
@@ -94,6 +95,11 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     }
     if args.renew_anon_volumes && !args.dry_run {
         renew_volumes(ctx, &mut stack, &named, &mut options)?;
+    }
+    if goal == Goal::Healthy && !args.dry_run {
+        let (name, services) = (stack.name.clone(), full_names(&stack, &[]));
+        deploy(ctx, stack, &options)?;
+        return paused::check_none(&ctx.client, &name, &services);
     }
     if goal != Goal::Written || args.dry_run || args.no_start {
         return deploy(ctx, stack, &options);

@@ -1,5 +1,6 @@
 //! Follows the tasks of a stack.
 
+pub(crate) mod paused;
 pub(crate) mod progress;
 pub(crate) mod replicas;
 pub(crate) mod snapshot;

@@ -13,6 +13,7 @@ use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::contains;
 use crate::model::project_record::StandbyWish;
 use crate::model::standby::{LABEL_EXCLUDE, PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
+use crate::model::volume::argument;
 
 impl<'a> Project<'a> {
     /// The standbys that copy a part, or will with their next round.
@@ -101,7 +102,9 @@ impl<'a> Project<'a> {
         };
         if let Some(name) = pending {
             state.problem = format!(
-                "the file asks for a standby of {name}, which was never created: deploy it again"
+                "the file asks for a standby of {name}, which was never created: deploy it again, \
+                 or run 'skep volume standby add {}'",
+                argument(name)
             );
         } else if !missing.is_empty() && (wish.is_some() || !ids.is_empty()) {
             state.problem = format!(

@@ -29,7 +29,8 @@ fn of_runs(service: &Service) -> Option<String> {
     let (name, runs) = (&service.spec.name, service.runs().filter(|_| !service.spec.stopped)?);
     if runs.is_overdue {
         return Some(format!(
-            "its run has not ended, so later runs are skipped: see 'skep service ps {name}'"
+            "its run has not ended, so later runs are skipped: see 'skep service ps {name}', and \
+             end it with 'skep stop {name}'"
         ));
     }
     runs.has_failed.then(|| {
@@ -45,7 +46,9 @@ fn of_owner(view: &View, service: &Service) -> Option<String> {
         owner.is_none_or(|it| !sharing.is_offered_by(name, it.spec.task.sharing()))
     })?;
     Some(format!(
-        "service {missing} is gone or no longer shares its namespaces: deploy it again, or remove this one"
+        "service {missing} is gone or no longer shares its namespaces: deploy it again, or remove \
+         this one with 'skep service rm {}'",
+        service.spec.name
     ))
 }
 

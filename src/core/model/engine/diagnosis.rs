@@ -14,6 +14,8 @@ pub const KIND_MEMORY_LIMIT: &str = "memory-limit";
 pub const KIND_KILL_SWITCH: &str = "kill-switch";
 /// [`Warning::kind`]: a container stays paused, or a pull hangs.
 pub const KIND_STALLED: &str = "stalled";
+/// [`Warning::kind`]: the node cannot rename a bind source that services have left.
+pub const KIND_OUTDATED_COPY: &str = "outdated-copy";
 /// [`Warning::kind`]: any other problem.
 pub const KIND_OTHER: &str = "other";
 

@@ -3,17 +3,24 @@
 //!
 //! The node acts only on claims that a leader has sent since the daemon started, because the user
 //! may have chosen this copy again while the node was off.
+//!
+//! A project folder stays without a warning, because the user keeps working in it, and each deploy
+//! from it says that its files have no effect. Any other directory that has to keep its name raises
+//! a warning until it contains [`MARKER`].
 
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::publish::set_aside;
-use super::{local_inode, locate};
+use super::{Obstacle, local_inode, locate};
 use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::volume::{Tasks, Volumes};
 use crate::host::runtime::{data_status, fs_timeout};
 use crate::model::local_data::contains;
 use crate::model::volume::argument;
+
+/// The file with which the user marks a directory as an outdated copy.
+const MARKER: &str = "OUTDATED-COPY";
 
 impl Volumes {
     /// Sets the superseded copies aside. Returns a warning for each one that stays.
@@ -27,17 +34,34 @@ impl Volumes {
                 && let Err(err) = locate(name)
                     .and_then(|_| self.with_bind_locked(name, || self.retire(name, tasks)))
             {
-                warnings.push(format!(
-                    "{name:?} is outdated, because its services now use the copy on another node. \
-                     skep has not renamed it ({}): move them back, or rename, empty or remove it. \
-                     Back up the live \
-                     data with 'skep volume export {arg}' on a manager",
-                    err.full_text(),
-                    arg = argument(name)
-                ));
+                warnings.extend(self.explain_outdated(name, &err));
             }
         }
         warnings
+    }
+
+    /// The warning about a superseded copy that `error` has left in place, if it needs one.
+    fn explain_outdated(&self, name: &str, error: &RuntimeError) -> Option<String> {
+        let arg = argument(name);
+        let remedy = match locate(name) {
+            Ok((path, Some(status))) if status.is_dir() => {
+                if self.is_project_folder(&path) || path.join(MARKER).exists() {
+                    return None;
+                }
+                format!("To keep it, mark it with 'touch {arg}/{MARKER}' on this node")
+            }
+            _ => format!("Rename it with 'mv {arg} {arg}.outdated' on this node"),
+        };
+        Some(format!(
+            "{name:?} is outdated, because its services now use the copy on another node, and skep \
+             has not renamed it ({}). {remedy}. Back up the live data with 'skep volume export \
+             {arg}' on a manager",
+            error.full_text()
+        ))
+    }
+
+    fn is_project_folder(&self, path: &Path) -> bool {
+        matches!(self.obstacle(path), Ok(Some(Obstacle::Project)))
     }
 
     /// The inode number of the live copy, if this node still has the superseded one.

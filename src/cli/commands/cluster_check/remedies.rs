@@ -1,0 +1,175 @@
+//! The commands that end the alarms of standbys and nodes. No I/O.
+//!
+//! **Invariant:** every row that fails `--strict` names a command that changes something. A debug
+//! build checks that for each row, so a test that raises an alarm without one fails.
+
+use crate::model::engine::diagnosis::{
+    KIND_KILL_SWITCH, KIND_OUTDATED_COPY, KIND_PORT, KIND_STALLED, Member, Warning,
+};
+use crate::model::engine::standby::Standby;
+use crate::model::engine::state::StandbyState;
+use crate::model::standby::FailureKind;
+use crate::model::volume::argument;
+
+/// The starts of the commands that only show something.
+const READ_ONLY_COMMANDS: [&str; 14] = [
+    "journalctl",
+    "skep check",
+    "skep compose ls",
+    "skep help",
+    "skep info",
+    "skep logs",
+    "skep service inspect",
+    "skep service logs",
+    "skep service ps",
+    "skep stats",
+    "skep system df",
+    "skep volume ls",
+    "skep volume standby ls",
+    "ss ",
+];
+
+/// The programs that remedies use.
+const PROGRAMS: [&str; 12] = [
+    "firewall-cmd",
+    "iptables",
+    "iptables-legacy",
+    "kill",
+    "mv",
+    "nft",
+    "skep",
+    "sudoedit",
+    "systemctl",
+    "timedatectl",
+    "touch",
+    "ufw",
+];
+
+/// Whether the text has a quoted command that does more than show something.
+pub(super) fn names_command(text: &str) -> bool {
+    text.split('\'').skip(1).any(|quoted| {
+        quoted.split_once(' ').is_some_and(|(program, _)| PROGRAMS.contains(&program))
+            && !READ_ONLY_COMMANDS.iter().any(|start| quoted.starts_with(start))
+    })
+}
+
+/// A problem, and the commands that end it.
+pub(super) struct Alarm {
+    pub text: String,
+    pub remedy: String,
+}
+
+/// `None` if the standby needs no attention.
+pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm> {
+    let mut text = standby.warning()?;
+    let (holder, node, name) = (&standby.holder_name, &standby.node_name, argument(&standby.name));
+    let is_up = |id: &str| members.iter().any(|it| it.id == id && !it.is_down);
+    let promote = format!("'skep volume promote {name}'");
+    let remove = format!("'skep volume standby rm {name}'");
+    let is_complete = !matches!(standby.state, StandbyState::Incomplete | StandbyState::Reversing);
+    let remedy = if standby.problem_kind() == FailureKind::OlderSource {
+        format!(
+            "Continue from the newer copy with {promote}, or from the older one with 'skep volume \
+             release --to {} {name}'.",
+            argument(holder)
+        )
+    } else if standby.node_removed {
+        format!("Run {remove}, and then 'skep volume standby add {name}' for another node.")
+    } else if !is_up(&standby.node_id) {
+        if !is_complete {
+            text = format!("{node} is down, and gets its copy when it is back");
+        }
+        format!("Start {node} ('systemctl start skep' there), or give up its copy with {remove}.")
+    } else if !is_up(&standby.holder_id) {
+        let start = format!("Start {holder} ('systemctl start skep' there)");
+        match standby.state {
+            StandbyState::Incomplete => format!("{start}, because only it has all the data."),
+            _ => format!("{start}, or if it is lost, continue from the copy with {promote}."),
+        }
+    } else if !is_complete && standby.problem.is_empty() {
+        format!("This ends with the first round. To cancel the standby, run {remove}.")
+    } else if standby.problem.is_empty() {
+        format!(
+            "This ends with the next round. If rounds always take this long, allow it with 'skep \
+             volume standby add --max-age DURATION {name}'."
+        )
+    } else {
+        format!(
+            "Rounds resume once the cause is gone. If you no longer need the data, delete the \
+             copy and its restore points with {remove}."
+        )
+    };
+    Some(Alarm { text, remedy })
+}
+
+/// The remedy for a node's warning. Empty if the node's text has the command.
+pub(super) fn of_warning(warning: &Warning) -> String {
+    match warning.kind.as_str() {
+        KIND_OUTDATED_COPY => String::new(),
+        KIND_PORT => format!(
+            "Stop the program that has the port, or unpublish it with 'skep service update \
+             --publish-rm TARGET_PORT SERVICE'. 'skep service ls' shows which service has {}.",
+            warning.port
+        ),
+        KIND_KILL_SWITCH => format!(
+            "Once its settings are right, run 'skep service update --force {}'.",
+            argument(&warning.service)
+        ),
+        KIND_STALLED => {
+            "To start a stalled task afresh, run 'skep service update --force SERVICE'.".to_owned()
+        }
+        _ => "Correct the cause. If the warning stays, run 'systemctl restart skep' on the node; \
+              its containers keep running."
+            .to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::findings::{Findings, Verdict};
+    use super::*;
+
+    #[test]
+    fn a_pointer_to_the_manual_or_a_listing_is_no_remedy() {
+        assert!(names_command("the node's copy is old: run 'skep volume move a pi2'"));
+        for text in ["see 'skep help standby'", "see 'skep service ps a'", "it's 'a b'", "skep rm"]
+        {
+            assert!(!names_command(text), "{text}");
+        }
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "names no command")]
+    fn an_alarm_without_a_command_is_refused() {
+        Findings::new(1).add_named("new", Verdict::Problem, "a", "bad", "see 'skep help'");
+    }
+
+    #[test]
+    fn every_alarm_of_a_standby_names_a_command() {
+        let states = [StandbyState::Incomplete, StandbyState::Current, StandbyState::Behind];
+        let kinds = [FailureKind::Other, FailureKind::OutOfSpace, FailureKind::OlderSource];
+        for (state, kind) in states.into_iter().flat_map(|state| kinds.map(|kind| (state, kind))) {
+            for case in ["", "holder", "node", "removed", "no problem"] {
+                let member = |id: &str| Member {
+                    id: id.to_owned(),
+                    is_down: id == case,
+                    ..Member::default()
+                };
+                let standby = Standby {
+                    holder_id: "holder".to_owned(),
+                    node_id: "node".to_owned(),
+                    node_removed: case == "removed",
+                    state,
+                    problem: if case == "no problem" { "" } else { "cause" }.to_owned(),
+                    problem_kind: Some(kind),
+                    ..Standby::default()
+                };
+                let alarm = of_standby(&standby, &[&member("holder"), &member("node")]);
+                let is_healthy = state == StandbyState::Current && case == "no problem";
+                let has_command = alarm.map(|alarm| names_command(&alarm.remedy));
+                assert_eq!(has_command, (!is_healthy).then_some(true), "{standby:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Finds paused containers, whose tasks count as running for the managers.
+
+use crate::base::collections::BTreeSet;
+use crate::cli::client::Client;
+use crate::cli::deploy::cluster;
+use crate::cli::deploy::deployed::name_of;
+use crate::cli::error::{CliError, plain};
+use crate::model::engine::container::ContainerSummary;
+use crate::model::engine::service::Service;
+use crate::model::engine::state::RunState;
+use crate::model::engine::stream::DETAIL_SERVICE;
+use crate::model::volume::argument;
+
+/// Fails if the user has paused a container of the services with these full names.
+pub(crate) fn check_none(client: &Client, stack: &str, names: &[String]) -> Result<(), CliError> {
+    let mut services: Vec<Service> = cluster::list(client, "/services", stack)?;
+    services.retain(|service| names.contains(&service.spec.name));
+    let is_selected = |id: &String| services.iter().any(|service| service.id == *id);
+    let tasks = cluster::tasks(client, stack)?;
+    let running = tasks.iter().filter(|task| task.verdict.is_up() && is_selected(&task.service_id));
+    let mut paused = Vec::new();
+    for node in BTreeSet::from_iter(running.map(|task| &task.node_id)) {
+        let containers: Vec<ContainerSummary> =
+            cluster::list(&client.on_node(node), "/containers/json?all=1", stack)?;
+        let is_paused = |container: &&ContainerSummary| {
+            container.state == RunState::Paused
+                && container.labels.get(DETAIL_SERVICE).is_some_and(is_selected)
+        };
+        paused.extend(containers.iter().filter(is_paused).map(|it| argument(&name_of(it))));
+    }
+    if paused.is_empty() {
+        return Ok(());
+    }
+    Err(plain(format!(
+        "these containers are paused, so they are not ready: {}. To resume them, run 'skep \
+         unpause {}'",
+        paused.join(", "),
+        paused.join(" ")
+    )))
+}
