@@ -225,6 +225,10 @@ routes! {
     VolumeRelease(&'a str): Full,
     /// `GET /skep/data`, which Docker does not have
     DataStatus: Peer,
+    /// `PUT /skep/configuration`, which Docker does not have
+    ConfigurationMerge: Peer,
+    /// `POST /skep/configuration`
+    ConfigurationBaseline: Peer,
     /// `POST /skep/bind-claims`, which Docker does not have
     BindClaim: Full,
     /// `POST /skep/volume-transfer`, which managers use to move a volume
@@ -307,6 +311,7 @@ pub(crate) fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
         _ if path == "skep/upgrade" => Some(Route::Upgrade),
         "GET" if archived_volume.is_some() => archived_volume.map(Route::VolumeExport),
         "PUT" if archived_volume.is_some() => archived_volume.map(Route::VolumeImport),
+        "PUT" if path == "skep/configuration" => Some(Route::ConfigurationMerge),
         "GET" | "HEAD" => get(method, first, rest),
         "POST" => post(first, rest),
         "DELETE" => delete(first, rest),
@@ -419,6 +424,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("configs", rest) => Route::PayloadUpdate(Config, name_before(rest, "update")?),
         ("skep", "registry-auth") => Route::RegistryAuthUpdate,
         ("skep", "bind-claims") => Route::BindClaim,
+        ("skep", "configuration") => Route::ConfigurationBaseline,
         ("skep", "volume-moves") => Route::VolumeMoveStart,
         ("skep", "standbys") => Route::StandbyAdd,
         ("skep", "restore-points") => Route::RestorePointCopy,

@@ -3,6 +3,7 @@
 mod archive;
 mod backup;
 mod cluster_volume;
+mod configuration;
 pub(super) mod container;
 mod deploy_plan;
 mod detached_copy;
@@ -167,6 +168,8 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::VolumeRelease(name) => cluster_volume::release(engine, name, request),
         Route::BindClaim => cluster_volume::claim_bind(engine, request),
         Route::DataStatus => volume::data_status(engine, request),
+        Route::ConfigurationMerge => configuration::merge(engine, request),
+        Route::ConfigurationBaseline => configuration::set_baseline(engine, request),
         Route::VolumeTransfer => Err(ApiError::invalid("this route needs a connection upgrade")),
         Route::Standbys => standby::list(engine, request),
         Route::StandbyAdd => standby::add(engine, request),

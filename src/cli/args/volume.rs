@@ -22,6 +22,7 @@ command_group! {
         Restore(Restore),
         Rm(Rm),
         Standby(Standby),
+        Synchronize(Synchronize),
     }
 }
 
@@ -186,4 +187,20 @@ pub struct Rm {
     pub node: Option<String>,
     #[argh(positional)]
     pub volumes: Vec<String>,
+}
+
+/// Merge the edits that this node and NODE have made to a configuration file or directory
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "sync", note = "PATH NODE")]
+pub struct Synchronize {
+    /// take all files from this node, and set the edits of the other one aside
+    #[argh(option, arg_name = "node")]
+    pub from: Option<String>,
+    /// the node whose version wins where both have changed a file
+    #[argh(option, arg_name = "node")]
+    pub prefer: Option<String>,
+    #[argh(positional)]
+    pub path: String,
+    #[argh(positional)]
+    pub node: String,
 }

@@ -37,3 +37,4 @@ pub mod volume;
 mod volume_archive;
 mod volume_move;
 mod volume_release;
+mod volume_sync;

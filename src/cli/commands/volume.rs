@@ -64,6 +64,7 @@ pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliEr
         VolumeCommand::Promote(args) => super::standby::promote(&args, ctx),
         VolumeCommand::Restore(args) => super::standby::history::restore(&args, ctx),
         VolumeCommand::Standby(args) => super::standby::run(args.command, ctx),
+        VolumeCommand::Synchronize(args) => super::volume_sync::run(&args, ctx),
         VolumeCommand::Rm(args) => remove(&args, ctx),
     }
 }

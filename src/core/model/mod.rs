@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod compose_labels;
 pub mod container;
 pub mod dispatcher;
+pub mod edits;
 pub mod encoding;
 pub mod engine;
 pub mod entry;

@@ -7,6 +7,7 @@ use crate::model::restore_point::Point;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::mpsc::sync_channel;
 
 use super::membership::Membership;
@@ -22,7 +23,7 @@ pub(crate) use crate::host::runtime::volume::archive::ImportMode;
 use crate::host::runtime::volume::archive::{ImportError, VolumeContent};
 use crate::model::engine::Labels;
 use crate::model::engine::standby::DetachedCopy;
-use crate::model::engine::volume::DataStatus;
+use crate::model::engine::volume::{DataStatus, Fingerprint};
 use crate::model::host_error::{ErrorKind, HostError};
 use crate::model::local_volume::{Volume, VolumeUsage};
 use crate::model::standby::NodeAction;
@@ -108,6 +109,18 @@ impl Volumes for Handle {
     }
 }
 
+/// Separates the faults of the archive from those of the node.
+fn split_import_error<T>(
+    result: Result<T, ImportError>,
+) -> Result<Result<T, ArchiveError>, HostError> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(ImportError::Archive(error)) => Ok(Err(error)),
+        Err(ImportError::Conflict(message)) => Err(conflict(message)),
+        Err(ImportError::Runtime(error)) => Err(error.into()),
+    }
+}
+
 /// The files of this node's volumes.
 #[derive(Clone, Copy, Debug)]
 pub struct VolumeData<'a>(&'a Runtime);
@@ -164,12 +177,22 @@ impl<'a> VolumeData<'a> {
         archive: &mut dyn Read,
         mode: ImportMode,
     ) -> Result<Result<bool, ArchiveError>, HostError> {
-        match self.0.import_volume(name, archive, mode) {
-            Ok(is_new) => Ok(Ok(is_new)),
-            Err(ImportError::Archive(error)) => Ok(Err(error)),
-            Err(ImportError::Conflict(message)) => Err(conflict(message)),
-            Err(ImportError::Runtime(error)) => Err(error.into()),
-        }
+        split_import_error(self.0.import_volume(name, archive, mode))
+    }
+
+    /// Merges an archive into a configuration bind. Returns the path of the files that it has set
+    /// aside, or why the archive cannot be extracted.
+    pub(crate) fn merge(
+        self,
+        name: &str,
+        archive: &mut dyn Read,
+        baseline: Option<&Fingerprint>,
+    ) -> Result<Result<Option<PathBuf>, ArchiveError>, HostError> {
+        split_import_error(self.0.merge_bind(name, archive, baseline))
+    }
+
+    pub(crate) fn set_baseline(self, name: &str, baseline: Fingerprint) -> Result<(), HostError> {
+        Ok(self.0.volumes().set_baseline(name, Some(baseline))?)
     }
 
     /// Opens volumes for an export, and estimates the size of each archive.

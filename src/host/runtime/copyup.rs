@@ -113,6 +113,11 @@ pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeE
     copy_metadata_with(&from.join("."), &to.join("."), is_acl, None)
 }
 
+/// Like [`copy_owner_and_mode`], for any kind of file. Follows neither path if it is a symlink.
+pub(super) fn copy_access(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+    copy_metadata_with(from, to, is_acl, None)
+}
+
 fn copy_metadata_with(
     from: &Path,
     to: &Path,

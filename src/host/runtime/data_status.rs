@@ -67,6 +67,7 @@ impl Runtime {
         };
         let description = format!("the file system of {name}");
         let is_host_path = is_bind(name);
+        let baseline = with_version.then(|| self.volumes.baseline(name)).flatten();
         fs_timeout::run(&path.clone(), &description, move || {
             let status = inspect(&path, measure)?;
             let version = with_version.then(|| data_version::read(&path)).flatten();
@@ -74,7 +75,7 @@ impl Runtime {
             let real_path =
                 Some(mount_table::resolve(&path)).filter(|real| is_host_path && *real != path);
             let real_path = real_path.map(|real| real.display().to_string()).unwrap_or_default();
-            Ok(DataStatus { real_path, version, standby_space, free_space, ..status })
+            Ok(DataStatus { real_path, version, baseline, standby_space, free_space, ..status })
         })
     }
 }

@@ -4,34 +4,54 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK, S_IFMT};
 use ring::digest::{Context, SHA256};
 
 use super::volume::to_wall;
 use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::model::edits::DIRECTORY;
 use crate::model::engine::volume::DataVersion;
 
 /// A path with more bytes or entries has no version.
 const BYTES_MAX: u64 = 16 << 20;
 const FILES_MAX: usize = 1_000;
 
+/// The length to which the SHA-256 digest of each entry is cut, to keep responses small.
+const ENTRY_DIGEST_BYTES: usize = 16;
+
+/// The version of a path, and the relative path of each of its entries.
+pub(super) struct Content {
+    pub(super) version: DataVersion,
+    /// Has the keys of [`DataVersion::entries`], which escape the bytes that are not UTF-8.
+    pub(super) paths: BTreeMap<String, PathBuf>,
+}
+
+impl Content {
+    /// `None` if the path is missing, too large or unreadable.
+    pub(super) fn read(path: &Path) -> Option<Self> {
+        hash_tree(path, false)
+    }
+}
+
 /// `None` if the path is missing, too large or unreadable.
 pub(super) fn read(path: &Path) -> Option<DataVersion> {
-    hash_tree(path, false)
+    Content::read(path).map(|content| content.version)
 }
 
 /// Whether both paths are small, and have the same content, owners and modes.
 pub(super) fn are_identical(a: &Path, b: &Path) -> bool {
-    hash_tree(a, true).is_some_and(|a| hash_tree(b, true).is_some_and(|b| a.digest == b.digest))
+    let digest = |path| hash_tree(path, true).map(|content| content.version.digest);
+    digest(a).is_some_and(|first| digest(b) == Some(first))
 }
 
-fn hash_tree(root: &Path, with_access: bool) -> Option<DataVersion> {
+fn hash_tree(root: &Path, with_access: bool) -> Option<Content> {
     let root = root.canonicalize().ok().filter(|it| it.is_dir() || it.is_file())?;
     let (mut hash, mut pending) = (Context::new(&SHA256), BTreeSet::from([root.clone()]));
-    let (mut bytes_left, mut files_left, mut modified) = (BYTES_MAX, FILES_MAX, 0);
-    let (mut buffer, mut changed, mut files) = ([0; 8 << 10], 0, BTreeMap::new());
+    let (mut bytes_left, mut files_left) = (BYTES_MAX, FILES_MAX);
+    let (mut version, mut paths) = (DataVersion::default(), BTreeMap::new());
+    let mut buffer = [0; 8 << 10];
     while let Some(path) = pending.pop_first() {
         let status = path.symlink_metadata().ok()?;
         let mut own = DataVersion {
@@ -40,7 +60,8 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<DataVersion> {
                 .unsigned_abs(),
             ..<_>::default()
         };
-        (modified, changed) = (modified.max(own.modified), changed.max(own.changed));
+        version.modified = version.modified.max(own.modified);
+        version.changed = version.changed.max(own.changed);
         let name = path.strip_prefix(&root).ok()?;
         let size = if status.is_dir() { 0 } else { status.len() };
         bytes_left = bytes_left.checked_sub(size)?;
@@ -50,9 +71,14 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<DataVersion> {
             [status.mode() & S_IFMT, 0, 0]
         };
         hash.update(name.as_os_str().as_bytes());
-        hash.update(format!("\0{mode} {uid} {gid} {size}\0").as_bytes());
+        let mut entry_hash = Context::new(&SHA256);
+        let mut add = |bytes: &[u8]| {
+            hash.update(bytes);
+            entry_hash.update(bytes);
+        };
+        add(format!("\0{mode} {uid} {gid} {size}\0").as_bytes());
         if status.is_symlink() {
-            hash.update(fs::read_link(&path).ok()?.as_os_str().as_bytes());
+            add(fs::read_link(&path).ok()?.as_os_str().as_bytes());
         } else if status.is_dir() {
             for entry in fs::read_dir(&path).ok()? {
                 files_left = files_left.checked_sub(1)?;
@@ -63,13 +89,32 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<DataVersion> {
             let file = File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(&path);
             let (mut file, mut checksum) = (file.ok()?.take(size), crc32fast::Hasher::new());
             while let count @ 1.. = file.read(&mut buffer).ok()? {
-                hash.update(&buffer[..count]);
+                add(&buffer[..count]);
                 checksum.update(&buffer[..count]);
             }
             own.digest = format!("{:08x}", checksum.finalize());
-            files.extend((path != root).then(|| (name.to_string_lossy().into_owned(), own)));
+            let file = (path != root).then(|| (name.to_string_lossy().into_owned(), own));
+            version.files.extend(file);
         }
+        let digest = match status.is_dir() {
+            true => DIRECTORY.to_owned(),
+            false => to_hex(&entry_hash.finish().as_ref()[..ENTRY_DIGEST_BYTES]),
+        };
+        version.entries.insert(entry_key(name), digest);
+        paths.insert(entry_key(name), name.to_owned());
     }
-    let digest = hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(DataVersion { digest, modified, changed, files })
+    version.digest = to_hex(hash.finish().as_ref());
+    Some(Content { version, paths })
+}
+
+fn entry_key(relative: &Path) -> String {
+    let chunks = relative.as_os_str().as_bytes().utf8_chunks();
+    let escape = |chunk: std::str::Utf8Chunk<'_>| {
+        chunk.valid().replace('\\', "\\\\") + &chunk.invalid().escape_ascii().to_string()
+    };
+    chunks.map(escape).collect()
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -16,6 +16,7 @@ mod lifecycle;
 mod list;
 mod local;
 mod logs;
+mod move_edits;
 mod pull;
 mod relocate;
 mod remove;

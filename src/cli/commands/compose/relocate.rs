@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::move_edits;
 use crate::base::api_access::ApiAccess;
 use crate::base::collections::BTreeSet;
 use crate::base::units::human_size_3;
@@ -17,7 +18,7 @@ use crate::cli::commands::volume_move::Evacuation;
 use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::spec::mounts;
+use crate::cli::deploy::spec::{key_of, mounts};
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::architecture;
 use crate::cli::tasks::{self, ObservedTask};
@@ -75,7 +76,7 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
         staying.iter().try_for_each(|it| ctx.print_error(it))?;
     } else {
         let mut lines = vec![format!("Project {name} moves to {}:", to.name)];
-        let data = describe_data(&groups, &standbys, to, &ctx.client)
+        let data = describe_data(&groups, &standbys, &state, to, &ctx.client)
             .map_err(|it| refusal(it.to_string()))?;
         let services = describe_services(project, &groups, &restarted, to);
         lines.extend(data.into_iter().chain(services).chain(staying).map(|it| format!("  {it}")));
@@ -85,6 +86,8 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
         ask(&lines.join("\n"), args.force, ctx)?;
     }
     for standby in &standbys {
+        let mut switched = groups.iter().filter(|group| switches(group, standby));
+        switched.try_for_each(|group| move_edits::record_baselines(group, &ctx.client))?;
         switchover::begin(standby, ctx)?.map_or(Ok(()), |it| Err(plain(it)))?;
         switchover::wait(standby, ctx)?;
     }
@@ -114,6 +117,7 @@ fn runs_elsewhere(service: &Service, tasks: &[ObservedTask], to: &Target) -> boo
 fn describe_data(
     groups: &[&ProjectGroup],
     standbys: &[Standby],
+    state: &ProjectState,
     to: &Target,
     client: &Client,
 ) -> Result<Vec<String>, CliError> {
@@ -140,21 +144,31 @@ fn describe_data(
     for (((name, bytes), status), (group, standby)) in needs.iter().zip(statuses).zip(all) {
         let (from, is_written) =
             (&group.node_name, is_bind(name) && !group.read_only.contains(name));
+        let is_folder = state.folders.iter().any(|folder| folder.path == *name);
         lines.push(match standby {
             Some(it) if it.excluded.contains(name) => format!("WARNING: {name} stays on {from}, because the standby leaves it out. Services get what {host} has there."),
-            Some(_) if is_written => format!("{name} switches to its standby, and leaves its folder on {from}."),
+            Some(_) if is_written && is_folder => format!("{name} switches to its standby. The folder stays on {from}, with outdated data."),
+            Some(_) if is_written => format!("{name} switches to its standby. Its files on {from} become the new standby."),
             Some(_) => format!("{name} switches from {from} to its standby."),
             None if !is_bind(name) && status.has_content => {
                 return Err(plain(format!("{host} has another volume {name}: remove it with 'skep volume rm --node {host} {name}'")));
             }
+            None if is_written && is_folder => format!("{name} ({}) is copied. The folder stays on {from}, with outdated data.", human_size_3(*bytes)),
             None if is_written => format!("{name} ({}) is copied, and renamed to NAME.replaced-DATE-N on {from}.", human_size_3(*bytes)),
             None => format!("{name} ({}) is copied from {from}.", human_size_3(*bytes)),
         });
-        if is_written && status.has_content && standby.is_none_or(|it| !it.excluded.contains(name))
+        if !is_bind(name)
+            || !status.has_content
+            || standby.is_some_and(|it| it.excluded.contains(name))
         {
+            continue;
+        }
+        if is_written {
             lines.push(format!(
                 "The files that {host} has in {name} are renamed to NAME.replaced-DATE-N."
             ));
+        } else {
+            lines.extend(move_edits::describe(name, group, client, &to.client, host)?);
         }
     }
     Ok(lines)
@@ -171,15 +185,13 @@ fn describe_services(
     );
     let own = Vec::from_iter(project.services.iter().filter(|it| names.contains(&&it.spec.name)));
     names.retain(|name| own.iter().all(|it| it.spec.name != **name));
-    let list = |names: Vec<&String>| {
-        Some(Vec::from_iter(names.into_iter().cloned()).join(", ")).filter(|it| !it.is_empty())
-    };
+    let list = |names: Vec<&str>| Some(names.join(", ")).filter(|it| !it.is_empty());
     let mut lines = Vec::from_iter(
-        list(own.iter().map(|it| &it.spec.name).collect())
+        list(own.iter().map(|it| key_of(&it.spec)).collect())
             .map(|it| format!("These services start in new containers: {it}.")),
     );
     lines.extend(
-        list(names).map(|it| {
+        list(names.into_iter().map(String::as_str).collect()).map(|it| {
             format!("These services of other projects share the data, and move too: {it}.")
         }),
     );
@@ -201,7 +213,8 @@ fn describe_services(
             if !is_moved && status().is_ok_and(|it| !it.exists) {
                 lines.push(format!(
                     "WARNING: service {} may stop working, because {} lacks {path}.",
-                    spec.name, to.name
+                    key_of(spec),
+                    to.name
                 ));
             }
         }

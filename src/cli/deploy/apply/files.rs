@@ -2,39 +2,46 @@
 
 use std::path::{Path, PathBuf};
 
+use super::bind_copy::BindCopy;
 use super::failed_to;
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::escape;
 use crate::cli::client::project::ProjectClient;
-use crate::cli::client::{Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::plan::data;
 use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::error::{CliError, plain};
-use crate::cli::export_stream::ExportStream;
-use crate::cli::output::progress_bar::ProgressBar;
+use crate::model::edits::Edits;
 use crate::model::engine::deploy::DeployPlan;
 use crate::model::engine::service::Service;
 use crate::model::local_data::DataLabels;
 
 pub(crate) fn copy(plan: &DeployPlan, ctx: &mut Context) -> Result<(), CliError> {
-    let copies = plan.copies.iter().map(|it| ((&it.path, &it.node_id), &it.service));
-    for ((path, node), service) in BTreeMap::from_iter(copies) {
-        ctx.print_line(&format!("Copying {} to the node of {service}", escape::single_line(path)))?;
-        copy_path(ctx, path, node).map_err(failed_to("copy", "bind source", path))?;
+    let binds = plan.copies.iter().chain(&plan.delivered);
+    let binds = binds.map(|it| ((&it.path, &it.node_id), &it.service));
+    for ((path, node), service) in BTreeMap::from_iter(binds) {
+        deliver(ctx, path, node, service).map_err(failed_to("copy", "bind source", path))?;
     }
     Ok(())
 }
 
-/// Copies a file or directory from the CLI's own node to the same path on another node. Tasks
-/// that mount it there see the new version after a restart.
-fn copy_path(ctx: &mut Context, path: &str, to_node_id: &str) -> Result<(), CliError> {
-    let route = format!("/skep/volumes/{}/archive", encode(path));
-    let body = ctx.client.stream("GET", &format!("{route}?noPause=true"), Payload::None)?.body;
-    let mut reader = ExportStream::new(body, None, ProgressBar::new("Copying", None));
-    let payload = Payload::Tar { reader: &mut reader, source_name: path };
-    ctx.client.on_node(to_node_id).stream("PUT", &format!("{route}?update=true"), payload).map(drop)
+/// Copies the edits of a file or directory from the CLI's own node to the same path on another node.
+/// Compares again, because a pull or a build may have taken minutes since the plan.
+fn deliver(ctx: &mut Context, path: &str, node_id: &str, service: &str) -> Result<(), CliError> {
+    let here = BindCopy::fetch(&ctx.client, path)?;
+    let there = BindCopy::fetch(&ctx.client.on_node(node_id), path)?;
+    let edits = here.compare(&there).filter(|_| there.status.has_content);
+    if edits.as_ref().is_some_and(|edits| !edits.conflicts.is_empty()) {
+        return Err(plain("both nodes have changed it"));
+    }
+    if !edits.as_ref().is_some_and(Edits::are_ours_delivered) {
+        ctx.print_line(&format!("Copying {} to the node of {service}", escape::single_line(path)))?;
+        if let Some(aside) = here.send(&there, here.status.baseline.as_ref())? {
+            ctx.print_line(&format!("The replaced version is now {aside} on that node"))?;
+        }
+    }
+    here.record_baseline()
 }
 
 /// Brings edits in a project's folder to those of the named services that run on other nodes. Without a
@@ -82,5 +89,6 @@ pub(crate) fn refresh(
         data.warnings.iter().try_for_each(warn)?;
     }
     plan.copies.retain(|copy| names.contains(&copy.service));
+    plan.delivered.retain(|bind| names.contains(&bind.service));
     copy(&plan, ctx)
 }

@@ -1,6 +1,7 @@
 //! Writes a plan to the cluster.
 
 mod addresses;
+pub(crate) mod bind_copy;
 mod display;
 pub(crate) mod files;
 pub(crate) mod hooks;

@@ -45,6 +45,8 @@ engine! {
             services: Vec<ServiceDataPlan>,
             /// The configuration to copy from this node to that of a service, which then restarts.
             copies: Vec<BindClaim>,
+            /// The configuration that needs no copy, and whose baseline on this node is out of date.
+            delivered: Vec<BindClaim>,
             /// The requests to send before any service is written, in order.
             claims: Vec<BindClaim>,
             /// What a node has in the subnet of the request.
@@ -67,7 +69,8 @@ engine! {
             /// Why the deploy must not go ahead.
             errors: Vec<String>,
             warnings: Vec<String>,
-            /// The error is about files in the project's folder that the service does not use.
+            /// The error is about files in the project's folder that the service does not use, or
+            /// that conflict with its own.
             has_unused_files: bool,
         }
     }

@@ -4,6 +4,7 @@ use super::standby::Standby;
 use super::state::CopyNodeState;
 use super::{Labels, engine};
 use crate::base::collections::BTreeMap;
+use crate::model::edits::Edits;
 use crate::model::volume_move::Phase;
 
 /// The response header with the estimated size of a volume's archive.
@@ -93,6 +94,8 @@ engine! {
         omit {
             size: Option<DataSize>,
             version: Option<DataVersion>,
+            /// What this copy last had in common with the one that services use. Sent with `version`.
+            baseline: Option<Fingerprint>,
             /// The bytes that the node can spare for standby copies. Sent for `size=true`.
             standby_space: u64,
             /// The file system that has the data, or would get it. Sent for `size=true`.
@@ -121,8 +124,34 @@ engine! {
             changed: u64,
         }
         omit {
-            /// The regular files of a directory, by relative path.
+            /// The regular files of a directory, by relative path. Only older managers read it.
             files: BTreeMap<String, DataVersion>,
+            /// As [`Fingerprint::entries`]. Absent up to release 0.9.0.
+            entries: BTreeMap<String, String>,
+        }
+    }
+
+    /// The content of a [`DataVersion`] without its times.
+    Fingerprint {
+        always { digest: String }
+        omit {
+            /// The digest of each file, link and directory, by relative path. That of the root is empty.
+            entries: BTreeMap<String, String>,
+        }
+    }
+
+    /// The first line of `PUT /skep/configuration`.
+    MergeRequest {
+        omit {
+            /// Without it, the archive wins every difference.
+            baseline: Option<Fingerprint>,
+        }
+    }
+
+    MergeResponse {
+        omit {
+            /// The path of the files that the archive has replaced, if the node has kept any.
+            set_aside: String,
         }
     }
 
@@ -201,7 +230,31 @@ impl ClusterVolume {
     }
 }
 
+impl DataStatus {
+    /// Compares this copy, as ours, with another one by this copy's baseline. `None` if a copy has no
+    /// version.
+    #[must_use]
+    pub fn edits(&self, other: &Self) -> Option<Edits> {
+        let ours = self.version.as_ref()?.fingerprint();
+        let theirs = other.version.as_ref()?.fingerprint();
+        Some(Edits::between(&ours, &theirs, self.baseline.as_ref()))
+    }
+}
+
+impl Fingerprint {
+    /// False for the content that an older node reports.
+    #[must_use]
+    pub fn has_entries(&self) -> bool {
+        !self.entries.is_empty()
+    }
+}
+
 impl DataVersion {
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint { digest: self.digest.clone(), entries: self.entries.clone() }
+    }
+
     /// The part of another `copy` that differs, and was modified after the last change here: a file's
     /// relative path, or an empty string for the whole. File times are coarse, so this version wins a tie.
     #[must_use]

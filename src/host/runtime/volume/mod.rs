@@ -37,7 +37,6 @@ use self::transfer::{TRANSFERS_DIR, Transfers};
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::mounts::{normalize_target, require_mounted};
 use super::overlay::create_dir;
-use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::base::sync::Mutex;
@@ -76,8 +75,6 @@ pub struct Volumes {
     bind_stamps_lock: Mutex<()>,
     /// Counter for the names of temporary directories.
     trash_counter: AtomicU64,
-    /// The digest of what the last update of each bind source has written, since the daemon started.
-    updated_binds: Mutex<BTreeMap<String, String>>,
     index: Index,
     claims: claims::NodeClaims,
     standbys: standby::Standbys,
@@ -168,7 +165,6 @@ impl Volumes {
             lock: Mutex::new(()),
             bind_stamps_lock: Mutex::new(()),
             trash_counter: AtomicU64::new(0),
-            updated_binds: Mutex::default(),
             index: Index::new(),
             claims: claims::NodeClaims::default(),
             standbys: standby::Standbys::default(),

@@ -3,8 +3,11 @@
 //! A row of the table gets one cluster with a service for each of [`KINDS`]. It starts with the
 //! content `first` on pi1. Where a message names a remedy, the row runs the printed command.
 
+mod alarms;
 mod destinations;
+mod edits;
 mod fixture;
+mod interruptions;
 mod local_commands;
 mod old_card;
 mod placement;

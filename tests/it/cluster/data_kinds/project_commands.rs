@@ -138,7 +138,7 @@ fn a_project_starts_together_and_moves_as_a_whole() {
     let question = site.run("compose move pi2").out;
     assert_has(
         &question,
-        &["renamed to NAME.replaced", "app_logs stays on pi1", "app_gateway may stop working"],
+        &["renamed to NAME.replaced", "app_logs stays on pi1", "service gateway may stop working"],
     );
     site.assert_all_serve(PI2, "first");
     ["web", "gateway"].iter().for_each(|it| site.wait_on(it, PI2));

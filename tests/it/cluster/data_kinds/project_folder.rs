@@ -173,9 +173,10 @@ fn newer_configuration_outlasts_a_move_after_down_and_an_edit_of_another_file() 
     site.put(PI2, "~/app/conf/a", "there");
     site.run("compose down -t 0");
     site.put(PI1, "~/app/conf/b", "new");
-    assert_has(&site.run("compose up -d").err, &["was changed later", "./conf/a from there"]);
+    assert_has(&site.run("compose up -d").err, &["./conf/a changed on pi2"]);
     assert_eq!(site.read("db", "/conf/a"), "there");
 
+    site.run("volume sync ./conf pi2");
     site.put(PI1, "~/app/conf/a", "here");
     site.run("compose down -t 0");
     site.run("compose move");

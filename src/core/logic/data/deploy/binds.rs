@@ -5,6 +5,7 @@
 //! bind that overlaps a claimed one is claimed too, even if it is read-only.
 
 use super::Planner;
+use super::configuration::Delivery;
 use super::find::Found;
 use super::place::Placement;
 use super::service::{Planned, Source};
@@ -103,9 +104,16 @@ impl Planner<'_> {
             away.filter(|_| !self.has_content(path, self.local))
                 .inspect(|it| self.report_away(found, *it));
             let away = away.filter(|_| self.has_content(path, self.local));
-            if (is_initial || away.is_some_and(|node| self.needs_copy(found, node))) && is_written {
+            let delivery = match away {
+                _ if is_initial => Delivery::Copy,
+                Some(node) => self.plan_delivery(found, node),
+                None => Delivery::Nothing,
+            };
+            if is_written && delivery == Delivery::Copy {
                 plan.copies.push(request(path, service.new.name(), node));
                 continue;
+            } else if is_written && delivery == Delivery::RecordBaseline {
+                plan.delivered.push(request(path, service.new.name(), node));
             }
             // The claims of a held service may be older than its data.
             let old = service.old.as_ref().filter(|old| hold_reason(&old.service).is_none());

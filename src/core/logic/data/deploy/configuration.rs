@@ -1,18 +1,30 @@
 //! Keeps the configuration of a service current while it runs away from its project folder.
 //!
 //! A relative bind to which no service writes data is configuration. The project folder has its
-//! original, and the deploy copies a newer version to the service's node. Other binds are copied
-//! only once, for a service that cannot run beside the folder.
+//! original, and the deploy copies the folder's [edits](crate::model::edits) to the service's node.
+//! Other binds are copied only once, for a service that cannot run beside the folder.
 
 use super::Planner;
 use super::find::Found;
 use super::service::Planned;
 use crate::base::id::NodeId;
 use crate::logic::data::writes_data_to;
+use crate::model::edits::{self, Edits};
+use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::{contains, overlaps};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume::argument;
 use crate::model::volume_copy::BIND_LEVEL;
+
+/// What a deploy does about a relative bind whose service runs on another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Delivery {
+    Nothing,
+    /// The node has all edits from the folder, so the folder's content is the new baseline.
+    RecordBaseline,
+    /// Copies the edits, and restarts the service.
+    Copy,
+}
 
 impl Planner<'_> {
     fn is_configuration(&self, path: &str) -> bool {
@@ -69,33 +81,26 @@ impl Planner<'_> {
             && has_version()
     }
 
-    /// Compares the project's files with those on the service's node, and warns if edits have no effect.
-    pub(super) fn needs_copy(
+    /// Compares the project's files with those on the service's node, and reports each edit that
+    /// the deploy does not deliver.
+    pub(super) fn plan_delivery(
         &self,
         found @ Found { service, name: path, .. }: &Found<'_>,
         node: NodeId,
-    ) -> bool {
-        let (statuses, host) = ((self.inspect)(path, true), self.catalog.node_name(node));
-        let [here, there] = [self.local, node].map(|id| statuses.get(&id)?.version.as_ref());
-        let is_empty = statuses.get(&node).is_some_and(|it| !it.has_content);
-        let touch;
-        let (cause, remedy) = match (here, there) {
-            (Some(here), Some(there)) if here.digest == there.digest => {
-                // `compose run`, or a deploy of another service, has copied it without a restart.
-                let mut tasks = self.catalog.store.tasks_of_service(service.new.service.id);
-                let is_older =
-                    |task: &Task| task.status.timestamp.0 < here.changed.min(there.changed);
-                return self.is_configuration(path)
-                    && !service.context.is_skipped
-                    && tasks.any(|it| {
-                        it.status.state == TaskState::Running
-                            && it.node == Some(node)
-                            && is_older(it)
-                    });
+    ) -> Delivery {
+        let (statuses, unknown) = ((self.inspect)(path, true), DataStatus::default());
+        let [here, there] = [self.local, node].map(|id| statuses.get(&id).unwrap_or(&unknown));
+        let is_configuration = self.is_configuration(path);
+        let (cause, remedy) = match here.edits(there) {
+            Some(edits) if edits == Edits::default() && !is_configuration => {
+                return Delivery::Nothing;
             }
-            _ if !self.is_configuration(path) => {
+            Some(edits) if edits == Edits::default() => {
+                return self.plan_without_edits(service, node, here, there);
+            }
+            _ if !is_configuration => {
                 self.report_unused(found, node, here);
-                return false;
+                return Delivery::Nothing;
             }
             _ if !statuses.contains_key(&node) => {
                 ("that node does not respond", "deploy again later")
@@ -103,20 +108,84 @@ impl Planner<'_> {
             _ if !self.catalog.has_level(BIND_LEVEL, &[node]) => {
                 ("the cluster is not upgraded", "edit it there")
             }
-            (Some(_), _) if is_empty => return true,
-            (Some(here), Some(there)) => {
-                let Some(part) = here.newer_part_of(there) else { return true };
-                let newer = argument(format!("{path}/{part}").trim_end_matches('/'));
-                touch = format!(
-                    "copy {newer} from there, or to replace it, 'touch' it here and deploy again"
-                );
-                ("that copy was changed later", touch.as_str())
+            _ if here.version.is_some() && !there.has_content => return Delivery::Copy,
+            Some(edits) if !edits.conflicts.is_empty() => {
+                self.refuse_conflicts(found, node, &edits, here.baseline.is_some());
+                return Delivery::Nothing;
             }
-            _ => ("it is too large to copy in a deploy", "edit it there"),
+            Some(edits) => {
+                self.report_remote_edits(found, node, &edits);
+                return match edits.ours.is_empty() {
+                    true => self.plan_without_edits(service, node, here, there),
+                    false => Delivery::Copy,
+                };
+            }
+            None => ("it is too large to copy in a deploy", "edit it there"),
         };
         service.warn(&format!(
-            "the service uses {path} on {host}, and the files on this node have no effect, because {cause}: {remedy}"
+            "the service uses {path} on {}, and the files on this node have no effect, because {cause}: {remedy}",
+            self.catalog.node_name(node)
         ));
-        false
+        Delivery::Nothing
+    }
+
+    /// The node has every edit from the folder. The service still has to restart if they arrived after
+    /// its start: through `compose run`, a deploy of another service, or an interrupted deploy.
+    fn plan_without_edits(
+        &self,
+        service: &Planned<'_>,
+        node: NodeId,
+        here: &DataStatus,
+        there: &DataStatus,
+    ) -> Delivery {
+        let (Some(own), Some(other)) = (&here.version, &there.version) else {
+            return Delivery::Nothing;
+        };
+        let is_outdated = |task: &Task| {
+            task.status.state == TaskState::Running
+                && task.node == Some(node)
+                && task.status.timestamp.0 < own.changed.min(other.changed)
+        };
+        let mut tasks = self.catalog.store.tasks_of_service(service.new.service.id);
+        if !service.context.is_skipped && tasks.any(|task| is_outdated(task)) {
+            Delivery::Copy
+        } else if here.baseline.as_ref().is_some_and(|baseline| baseline.digest == own.digest) {
+            Delivery::Nothing
+        } else {
+            Delivery::RecordBaseline
+        }
+    }
+
+    fn refuse_conflicts(
+        &self,
+        Found { service, name: path, .. }: &Found<'_>,
+        node: NodeId,
+        edits: &Edits,
+        has_baseline: bool,
+    ) {
+        let [own, host] = [self.local, node].map(|id| self.catalog.node_name(id));
+        let files = edits::list(path, &edits.conflicts);
+        let cause = edits::describe_conflict(&files, &own, &host, has_baseline);
+        service.result.borrow_mut().has_unused_files = true;
+        service.refuse(&format!("{cause}. {}", edits::conflict_remedy(path, &own, &host)));
+    }
+
+    fn report_remote_edits(
+        &self,
+        Found { service, name: path, .. }: &Found<'_>,
+        node: NodeId,
+        edits: &Edits,
+    ) {
+        if edits.theirs.is_empty() {
+            return;
+        }
+        let [own, host] = [self.local, node].map(|id| self.catalog.node_name(id));
+        let target = format!("{} {}", argument(path), argument(&host));
+        service.warn(&format!(
+            "{} changed on {host}, and the service keeps that version. To copy it to this folder, \
+             run 'skep volume sync {target}'. To replace it, run 'skep volume sync --from {} {target}'",
+            edits::list(path, &edits.theirs),
+            argument(&own)
+        ));
     }
 }

@@ -6,7 +6,7 @@ use super::find::Found;
 use super::service::Planned;
 use crate::base::id::NodeId;
 use crate::model::compose_labels::project_and_service;
-use crate::model::engine::volume::DataVersion;
+use crate::model::engine::volume::DataStatus;
 use crate::model::kind::ServiceKind;
 use crate::model::project_record::Folder;
 use crate::model::volume::{argument, is_bind};
@@ -14,12 +14,7 @@ use crate::model::volume::{argument, is_bind};
 impl Planner<'_> {
     /// Reports this node's files at a path whose data is on `node`. An unpacked backup refuses the
     /// deploy. What skep itself has left in place gets a warning.
-    pub(super) fn report_unused(
-        &self,
-        found: &Found<'_>,
-        node: NodeId,
-        here: Option<&DataVersion>,
-    ) {
+    pub(super) fn report_unused(&self, found: &Found<'_>, node: NodeId, here: &DataStatus) {
         let (Found { service, name: path, .. }, catalog) = (found, self.catalog);
         let (host, arg) = (catalog.node_name(node), argument(path));
         let cause =
@@ -30,7 +25,13 @@ impl Planner<'_> {
             || [self.local, node].into_iter().any(is_shared);
         if !service.admits(self.local) {
             let created = service.old.as_ref().map(|old| old.service.meta.created.0);
-            if here.is_none_or(|here| Some(here.changed) > created) {
+            let is_edited = match (&here.version, &here.baseline) {
+                (Some(version), Some(baseline)) => version.digest != baseline.digest,
+                // An older release has made the first copy. The time only decides about a warning.
+                (Some(version), None) => Some(version.changed) > created,
+                (None, _) => true,
+            };
+            if is_edited {
                 service.warn(&format!(
                     "{cause}, because services can write to it: make all its mounts read-only if it \
                      is configuration, or else replace the data with 'skep volume import --replace {arg}'"
@@ -120,12 +121,16 @@ impl Planner<'_> {
         let mut holders = catalog.record(name).claims.iter().map(|it| it.node).collect::<Vec<_>>();
         holders.dedup();
         if is_lost && is_bind(name) {
+            let [old, renamed] =
+                [folder, new.name.strip_suffix(rest).unwrap_or_default()].map(argument);
+            let compose = format!("skep compose -p {}", argument(project));
             service.refuse(&format!(
-                "{} would start empty, because its data has stayed on {} as {name}: give this folder \
-                 the name {folder} again, run 'skep compose move' in it, and then rename it. To start \
-                 empty, create the directory",
+                "{} would start empty, because its data has stayed on {} as {name}. To fetch it, run \
+                 'mv {renamed} {old}', '{compose} down', '{compose} move' and 'mv {old} {renamed}'. \
+                 To start empty, run 'mkdir {}'",
                 new.name,
-                catalog.node_names(&holders)
+                catalog.node_names(&holders),
+                argument(&new.name)
             ));
         } else if is_lost {
             service.warn(&format!(

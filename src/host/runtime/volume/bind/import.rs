@@ -10,13 +10,28 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::Obstacle;
-use super::publish::{Previous, add_missing, create_staging, set_differences_aside, staging_name};
+use super::merge::Merge;
+use super::publish::{Previous, add_missing, create_staging, staging_name};
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
 use crate::host::runtime::volume::archive::{ImportError, ImportMode, extract};
 use crate::host::runtime::volume::claims::new_stamp;
 use crate::host::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree};
-use crate::host::runtime::{copyup, data_status, data_version};
+use crate::host::runtime::{Runtime, copyup, data_status, data_version};
+use crate::model::engine::volume::Fingerprint;
+
+impl Runtime {
+    /// An [`ImportMode::Update`] that keeps the files which only this node has changed since
+    /// `baseline`. Returns the path of the files that it has set aside.
+    pub(crate) fn merge_bind(
+        &self,
+        name: &str,
+        source: &mut dyn Read,
+        baseline: Option<&Fingerprint>,
+    ) -> Result<Option<PathBuf>, ImportError> {
+        self.volumes.import_against(name, source, ImportMode::Update, baseline, self)
+    }
+}
 
 impl Volumes {
     pub(in crate::host::runtime::volume) fn import_bind(
@@ -26,6 +41,18 @@ impl Volumes {
         mode: ImportMode,
         tasks: &dyn Tasks,
     ) -> Result<(), ImportError> {
+        self.import_against(name, source, mode, None, tasks).map(drop)
+    }
+
+    /// Returns the path of the files that an update has set aside.
+    pub(in crate::host::runtime::volume) fn import_against(
+        &self,
+        name: &str,
+        source: &mut dyn Read,
+        mode: ImportMode,
+        baseline: Option<&Fingerprint>,
+        tasks: &dyn Tasks,
+    ) -> Result<Option<PathBuf>, ImportError> {
         let (path, subject) = (self.locate_data(name)?.0, format!("import {name}"));
         let turn = self.transfers.wait_for_turn(&subject);
         let _turn = turn.map_err(|err| ImportError::Conflict(err.to_string()))?;
@@ -40,7 +67,12 @@ impl Volumes {
         check_content(&path, mode, is_mount)?;
         let imported = stage(source, &staging, &path, is_mount).and_then(|staged| {
             self.check_bind_unused(name, mode, tasks)?;
-            Ok(self.publish_imported(name, &staged, &path, mode)?)
+            if mode == ImportMode::Update && !is_mount {
+                let trash = staging.join("replaced");
+                return Ok(self.update_bind(name, &staged, &path, baseline, &trash)?);
+            }
+            self.publish_imported(name, &staged, &path, mode)?;
+            Ok(None)
         });
         log_err_chain!(warn, remove_tree(&staging), "cannot clean up after an import");
         imported
@@ -81,9 +113,6 @@ impl Volumes {
         path: &Path,
         mode: ImportMode,
     ) -> Result<(), RuntimeError> {
-        if mode == ImportMode::Update && !staged.starts_with(path) {
-            return self.update_bind(name, staged, path);
-        }
         let is_claimed = self.claim(name).is_some_and(|it| it.superseded_by.is_none());
         let stamp = if mode == ImportMode::Update {
             self.index.stamp(name)
@@ -105,28 +134,32 @@ impl Volumes {
         self.publish_bind(name, staged, stamp).map(drop)
     }
 
-    /// Replaces configuration that tasks may have mounted. The old files are set aside, unless they
-    /// are an unchanged copy from the previous update.
-    fn update_bind(&self, name: &str, staged: &Path, path: &Path) -> Result<(), RuntimeError> {
-        let [old, new] =
-            [path, staged].map(|root| data_version::read(root).map(|version| version.digest));
-        let last = new.and_then(|new| self.updated_binds.lock().insert(name.to_owned(), new));
-        let aside = if path.is_dir() && staged.is_dir() {
-            let modified =
-                staged.metadata().and_then(|it| it.modified()).context("inspect", staged)?;
-            let aside = set_differences_aside(path, staged, &[])?;
-            add_missing(path, staged)?;
-            copyup::copy_owner_and_mode(staged, path)?;
-            File::open(path).and_then(|it| it.set_modified(modified)).context("update", path)?;
-            aside
-        } else if let Previous::SetAside(aside) =
-            self.publish_bind(name, staged, self.index.stamp(name))?
-        {
-            aside
-        } else {
-            return Ok(());
-        };
-        if last.is_some() && old == last { remove_tree(&aside) } else { Ok(()) }
+    /// Replaces configuration that tasks may have mounted, and returns the path of the files that it
+    /// sets aside. The copy that services use keeps no file that still equals the baseline.
+    fn update_bind(
+        &self,
+        name: &str,
+        staged: &Path,
+        path: &Path,
+        baseline: Option<&Fingerprint>,
+        trash: &Path,
+    ) -> Result<Option<PathBuf>, RuntimeError> {
+        let is_live = self.claim(name).is_some_and(|claim| claim.superseded_by.is_none());
+        let merge = Merge::new(path, staged, baseline);
+        if let Some(merge) = merge.as_ref().filter(|merge| !merge.replaces_root()) {
+            return self.with_bind_locked(name, || {
+                let aside = merge.set_replaced_aside(is_live.then_some(trash))?;
+                merge.add_incoming().map(|()| aside)
+            });
+        }
+        let is_unedited = merge.is_some_and(|merge| merge.edits.conflicts.is_empty());
+        match self.publish_bind(name, staged, self.index.stamp(name))? {
+            Previous::SetAside(aside) if is_live && is_unedited => {
+                remove_tree(&aside).map(|()| None)
+            }
+            Previous::SetAside(aside) => Ok(Some(aside)),
+            Previous::Nothing | Previous::Kept => Ok(None),
+        }
     }
 }
 

@@ -2,12 +2,16 @@
 //!
 //! `stamps` identifies this node's copies, `publish` puts new files at a path, `import` does that
 //! for an archive and `originals` for a move, and `superseded` renames a copy that services have left.
+//! For configuration, `merge` keeps the files that this node has changed since their `baselines`.
 //!
 //! **Invariant:** the user's files are renamed, never deleted or overwritten. Only a switchover
-//! moves them away, into the standby copy. A path may be on a file system that hangs, so no lock
-//! that other data needs is held while it is accessed.
+//! moves them away, into the standby copy, and a deploy drops the unedited copies of the files that
+//! it replaces. A path may be on a file system that hangs, so no lock that other data needs is held
+//! while it is accessed.
 
+mod baselines;
 mod import;
+mod merge;
 mod originals;
 pub(super) mod publish;
 mod stamps;

@@ -87,9 +87,9 @@ impl Volumes {
 
     /// Stamps the claimed paths, and forgets unclaimed ones that are gone.
     pub(in crate::host::runtime::volume) fn refresh_bind_stamps(&self) {
-        self.stamp_binds(&Vec::from_iter(
-            self.current_claims().into_keys().filter(|it| is_bind(it)),
-        ));
+        let claimed = Vec::from_iter(self.current_claims().into_keys().filter(|it| is_bind(it)));
+        self.stamp_binds(&claimed);
+        self.record_standby_baselines(&claimed);
         let known = self.index.binds();
         for NodeVolume { name, .. } in known.iter().filter(|it| self.claim(&it.name).is_none()) {
             let is_unused =

@@ -38,6 +38,9 @@ impl Session<'_> {
         let (VolumeContent { directory: root, path }, metadata) = self.open_source()?;
         let (is_file, tree) = (path.is_file(), self.tree(path));
         let freeze_token = self.begin_pass(is_final)?;
+        if is_final {
+            self.volumes.record_moved_baselines(self.name);
+        }
         let (index, usage) = match self.take_memory() {
             Some(Memory::Source(index, usage)) if is_final => (Some(index), usage),
             _ => ((is_file && is_final).then(Index::new).transpose()?, Usage::measure(&root)?),

@@ -12,7 +12,7 @@ use crate::logic::manager::io::View;
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
 use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use crate::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
-use crate::model::engine::volume::{DataStatus, DataVersion};
+use crate::model::engine::volume::{DataStatus, DataVersion, Fingerprint};
 use crate::model::local_data::{
     DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE, LABEL_PREFERRED_NODE,
 };
@@ -204,6 +204,11 @@ impl World {
                     ..<_>::default()
                 };
                 self.statuses.entry(name.into()).or_default().insert(node(host).id, status);
+            }
+            ["baseline", name, digest] => {
+                let status = self.statuses.get_mut(name).unwrap().get_mut(&node("here").id);
+                status.unwrap().baseline =
+                    Some(Fingerprint { digest: digest.into(), ..<_>::default() });
             }
             _ => panic!("unknown fact {fact}"),
         }

@@ -499,19 +499,23 @@ fn compose_starts_new_services_where_the_user_expects_them() {
 
 #[test]
 fn configuration_follows_a_service_that_runs_elsewhere() {
-    // When the path changed here and on n2. The task started at 0.
+    // The content here, on n2 and in the baseline. It is also the time of the change, and the task
+    // started at 0.
     for (mount, versions, is_copied, message) in [
-        ("./a.conf", [2, 1], true, ""),
-        ("./etc:ro", [2, 1], true, ""),
-        ("./a.conf", [0, 0], false, ""),
-        ("./a.conf", [1, 1], true, ""),
-        ("./a.conf", [1, 2], false, "W that copy was changed later"),
-        ("./etc", [2, 1], false, "W services can write to it"),
-        ("./a.db", [2, 1], false, "W services can write to it"),
+        ("./a.conf", [2, 1, 1], true, ""),
+        ("./a.conf", [1, 2, 2], true, ""),
+        ("./etc:ro", [2, 1, 1], true, ""),
+        ("./a.conf", [0, 0, 0], false, ""),
+        ("./a.conf", [1, 1, 1], true, ""),
+        ("./a.conf", [0, 2, 0], false, "W changed on n2"),
+        ("./a.conf", [3, 2, 1], false, "E changed on both here and n2"),
+        ("./etc", [2, 1, 1], false, "W services can write to it"),
+        ("./a.db", [2, 1, 1], false, "W services can write to it"),
     ] {
-        let (path, [here, there]) = (mount.trim_end_matches(":ro").replace("./", "/p/"), versions);
+        let path = mount.trim_end_matches(":ro").replace("./", "/p/");
+        let [here, there, baseline] = versions;
         let facts = format!(
-            "runs n2 a {mount} listed:{path}, used {path} n2 a, version {path} here {here}, version {path} n2 {there}"
+            "runs n2 a {mount} listed:{path}, used {path} n2 a, version {path} here {here}, version {path} n2 {there}, baseline {path} {baseline}"
         );
         let outcome = deploy(&format!("a {mount}"), &facts);
         assert_eq!(outcome.plan.copies.len(), usize::from(is_copied), "{facts}");

@@ -217,10 +217,27 @@ fn only_an_unused_superseded_copy_is_set_aside() {
 
     node.put("data/compose.yaml", "");
     supersede(&node, 0, 0);
-    assert!(warnings(&node).contains("project folder"));
+    assert_eq!(warnings(&node), "", "a project folder");
     assert!(node.volumes.open_content(&node.name).unwrap_err().to_string().contains("outdated"));
     fs::remove_file(node.disk("data/compose.yaml")).unwrap();
     assert_eq!((&*warnings(&node), node.stamp()), ("", None));
+}
+
+#[test]
+fn the_warning_about_an_outdated_copy_names_a_command_that_ends_it() {
+    for file in ["data/file", "data"] {
+        let [mut node, _other] = pair("bind-outdated", file);
+        node.claim(ClaimedCopy::default());
+        let stamp = node.stamp().unwrap();
+        node.claim(ClaimedCopy { stamp, superseded_by: Some(0), ..<_>::default() });
+        node.is_running = true;
+        let warning = node.volumes.set_superseded_aside(&node).concat();
+        let command = warning.split('\'').nth(1).expect(&warning);
+        let status = std::process::Command::new("sh").args(["-c", command]).status().unwrap();
+        assert!(status.success(), "{warning}");
+        assert_eq!(node.volumes.set_superseded_aside(&node), [""; 0]);
+        assert!(node.listing()[0].ends_with("=one"), "the files stay");
+    }
 }
 
 #[test]
@@ -228,6 +245,7 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
     for (file, entry) in [("data/file", "."), ("data", "data")] {
         let [source, mut target] = pair("bind-update", file);
         let import = |target: &Node, text, mode| {
+            let baseline = data_version::read(&source.disk("data")).map(|it| it.fingerprint());
             source.put(file, text);
             let root = fs::File::open(source.disk("data")).unwrap();
             let (mut backup, mut bytes) = (
@@ -239,7 +257,8 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
             target
                 .enter()
                 .volumes
-                .import_bind(&target.name, &mut &*bytes, mode, target)
+                .import_against(&target.name, &mut &*bytes, mode, baseline.as_ref(), target)
+                .map(drop)
                 .map_err(|err| err.to_string())
         };
         let version = |node: &Node| data_version::read(&node.disk("data"));
@@ -251,8 +270,8 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
         target.put(file, "edited");
         ["b", "c"].into_iter().for_each(|it| import(&target, it, ImportMode::Update).unwrap());
         assert_eq!(target.listing(), ["data.replaced=edited", "data=c"]);
-        let [copy, original] = [&target, &source]
-            .map(|node| version(node).map(|found| (found.digest, found.modified)));
+        let [copy, original] =
+            [&target, &source].map(|node| version(node).map(|found| found.digest));
         assert_eq!((target.stamp(), copy), (Some(stamp), original));
         assert_ne!(version(&target).unwrap().digest, first.digest);
 

@@ -1,0 +1,117 @@
+//! `volume sync`: makes the copies of a configuration bind on this node and another one equal.
+//!
+//! The winner's copy goes to the other node first, which keeps its own edits of other files. The
+//! result then goes back. Each step leaves a state from which the same command continues.
+
+use super::standby::normalize;
+use crate::base::escape;
+use crate::cli::args::volume::Synchronize;
+use crate::cli::client::query::resolve_node;
+use crate::cli::client::{Client, encode};
+use crate::cli::context::Context;
+use crate::cli::deploy::apply::bind_copy::BindCopy;
+use crate::cli::error::{CliError, plain};
+use crate::model::edits::{self, Edits};
+use crate::model::engine::node::Node;
+use crate::model::engine::volume::{ClusterVolumeList, Fingerprint};
+use crate::model::local_data::overlaps;
+use crate::model::volume::is_bind;
+
+struct Side<'a> {
+    id: String,
+    name: String,
+    copy: BindCopy<'a>,
+}
+
+impl<'a> Side<'a> {
+    fn fetch(client: &Client, node: &str, path: &'a str) -> Result<Self, CliError> {
+        let Node { id, description, .. } = find_node(client, node)?;
+        let name = escape::single_line(&description.hostname).into_owned();
+        let copy = BindCopy::fetch(&client.on_node(&id), path)?;
+        let remedy = "copy it with 'skep volume export' and 'skep volume import'";
+        if !copy.status.exists {
+            return Err(plain(format!("{name} has no {path:?}: check the path, or {remedy}")));
+        } else if copy.status.version.is_none() {
+            return Err(plain(format!("{path:?} on {name} is too large to compare: {remedy}")));
+        }
+        Ok(Self { id, name, copy })
+    }
+
+    fn send(
+        &self,
+        target: &Self,
+        baseline: Option<&Fingerprint>,
+        ctx: &mut Context,
+    ) -> Result<(), CliError> {
+        let (from, to) = (&self.name, &target.name);
+        ctx.print_line(&format!("Copying the changes from {from} to {to}"))?;
+        let Some(aside) = self.copy.send(&target.copy, baseline)? else { return Ok(()) };
+        ctx.print_line(&format!("The replaced version of {to} is now {aside} there"))
+    }
+}
+
+fn find_node(client: &Client, name: &str) -> Result<Node, CliError> {
+    client.get(&format!("/nodes/{}", encode(&resolve_node(client, name)?)))
+}
+
+pub(super) fn run(args: &Synchronize, ctx: &mut Context) -> Result<(), CliError> {
+    let (path, client) = (&normalize(&args.path), &ctx.client.clone());
+    check_is_configuration(client, path)?;
+    let here = Side::fetch(client, "self", path)?;
+    let there = Side::fetch(client, &args.node, path)?;
+    if here.id == there.id {
+        return Err(plain(format!("{} is this node: name the other one", here.name)));
+    }
+    let chosen = match (&args.from, &args.prefer) {
+        (Some(_), Some(_)) => return Err(plain("--from cannot be combined with --prefer")),
+        (from, prefer) => from.as_ref().or(prefer.as_ref()),
+    };
+    let chosen = chosen.map(|name| find_node(client, name)).transpose()?.map(|node| node.id);
+    if chosen.as_ref().is_some_and(|id| ![&here.id, &there.id].contains(&id)) {
+        return Err(plain(format!("--from and --prefer need {} or {}", here.name, there.name)));
+    }
+    let found = here.copy.compare(&there.copy).unwrap_or_default();
+    let baseline = here.copy.status.baseline.as_ref();
+    if chosen.is_none() && !found.conflicts.is_empty() {
+        let files = edits::list(path, &found.conflicts);
+        let cause = edits::describe_conflict(&files, &here.name, &there.name, baseline.is_some());
+        let remedy = edits::conflict_remedy(path, &here.name, &there.name);
+        return Err(plain(escape::single_line(&format!("{cause}. {remedy}")).into_owned()));
+    }
+    // Without a choice, a side that has edits goes first. An older node cannot keep its own.
+    let is_here_first = chosen.map_or(!found.ours.is_empty(), |id| id == here.id);
+    let [first, second] = if is_here_first { [&here, &there] } else { [&there, &here] };
+    let baseline = baseline.filter(|_| args.from.is_none());
+    if found != Edits::default() {
+        first.send(second, baseline, ctx)?;
+        let second = Side::fetch(client, &second.id, path)?;
+        if second.copy.compare(&first.copy) != Some(Edits::default()) {
+            second.send(first, baseline, ctx)?;
+        }
+    }
+    let copies = [Side::fetch(client, &here.id, path)?, Side::fetch(client, &there.id, path)?];
+    if copies[0].copy.compare(&copies[1].copy) != Some(Edits::default()) {
+        return Err(plain(format!("{path:?} has changed meanwhile: run the command again")));
+    }
+    copies[0].copy.record_baseline()?;
+    ctx.print_line(&format!(
+        "{} is the same on {} and {}. Restart the services that have to read it again.",
+        escape::single_line(path),
+        here.name,
+        there.name
+    ))
+}
+
+fn check_is_configuration(client: &Client, path: &str) -> Result<(), CliError> {
+    if !is_bind(path) {
+        return Err(plain(format!("{path:?} is not a path: write ./{path} for a bind source")));
+    }
+    let ClusterVolumeList { binds, .. } = client.get("/skep/volumes")?;
+    match binds.iter().find(|bind| bind.written && overlaps(&bind.name, path)) {
+        Some(bind) => Err(plain(format!(
+            "services write data to {:?}, so its copies cannot be merged: use 'skep volume move'",
+            bind.name
+        ))),
+        None => Ok(()),
+    }
+}

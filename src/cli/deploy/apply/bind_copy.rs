@@ -1,0 +1,77 @@
+//! One node's copy of a configuration bind, and its transfer to another node.
+
+use std::io::Read;
+
+use crate::base::escape;
+use crate::cli::client::{Client, Payload, encode};
+use crate::cli::error::{CliError, plain};
+use crate::cli::export_stream::ExportStream;
+use crate::cli::output::progress_bar::ProgressBar;
+use crate::model::edits::Edits;
+use crate::model::engine::volume::{DataStatus, Fingerprint, MergeRequest, MergeResponse};
+
+pub(crate) struct BindCopy<'a> {
+    path: &'a str,
+    client: Client,
+    /// As it was at the time of [`Self::fetch`].
+    pub status: DataStatus,
+}
+
+impl<'a> BindCopy<'a> {
+    /// `client` selects the node.
+    pub(crate) fn fetch(client: &Client, path: &'a str) -> Result<Self, CliError> {
+        let status = client.get(&format!("/skep/data?version=true&name={}", encode(path)))?;
+        Ok(Self { path, client: client.clone(), status })
+    }
+
+    /// Compares with this copy's baseline. `None` if a copy is missing or too large.
+    pub(crate) fn compare(&self, other: &Self) -> Option<Edits> {
+        self.status.edits(&other.status)
+    }
+
+    /// Sends this copy to the node of `target`. Files that only that node has changed since
+    /// `baseline` stay, and this copy wins every other difference. Returns the path of what that
+    /// node has set aside. Tasks that mount the bind there see the result after a restart.
+    pub(crate) fn send(
+        &self,
+        target: &Self,
+        baseline: Option<&Fingerprint>,
+    ) -> Result<Option<String>, CliError> {
+        let archive = format!("/skep/volumes/{}/archive", encode(self.path));
+        let export =
+            self.client.stream("GET", &format!("{archive}?noPause=true"), Payload::None)?;
+        let mut reader = ExportStream::new(export.body, None, ProgressBar::new("Copying", None));
+        let version = target.status.version.as_ref().filter(|_| target.status.has_content);
+        let can_merge = version.is_some_and(|version| !version.entries.is_empty());
+        if !can_merge {
+            // The target is empty, or is an older node, which replaces the bind as a whole.
+            let payload = Payload::Tar { reader: &mut reader, source_name: self.path };
+            target.client.stream("PUT", &format!("{archive}?update=true"), payload)?;
+            return Ok(version.map(|_| format!("{}.replaced-DATE-N", self.path)));
+        }
+        let invalid = |error: serde_json::Error| plain(error.to_string());
+        let request = MergeRequest { baseline: baseline.cloned() };
+        let line = serde_json::to_string(&request).map_err(invalid)? + "\n";
+        let mut body = line.as_bytes().chain(reader);
+        let payload = Payload::Tar { reader: &mut body, source_name: self.path };
+        let response = target.client.stream("PUT", &self.route(), payload)?.text()?;
+        let MergeResponse { set_aside } = serde_json::from_str(&response).map_err(invalid)?;
+        Ok((!set_aside.is_empty()).then(|| escape::single_line(&set_aside).into_owned()))
+    }
+
+    /// Makes this copy its node's baseline. Call it once the other copy has all of its edits.
+    pub(crate) fn record_baseline(&self) -> Result<(), CliError> {
+        let content = self.status.version.as_ref().map(|version| version.fingerprint());
+        // An older node reports no entries, and keeps no baselines.
+        match content.filter(Fingerprint::has_entries) {
+            Some(content) if self.status.baseline.as_ref() != Some(&content) => {
+                self.client.post(&self.route(), &content).map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn route(&self) -> String {
+        format!("/skep/configuration?name={}", encode(self.path))
+    }
+}

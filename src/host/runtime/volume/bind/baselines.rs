@@ -1,0 +1,129 @@
+//! Stores the [baseline](crate::model::edits) of each configuration bind: the content that this
+//! node's copy last had in common with the copy that services use.
+//!
+//! The node records it when a move takes the bind away, and when a client has delivered the node's
+//! edits. A bind with a standby can leave without notice, so the node also records it whenever a
+//! task starts or the claims change. A lost baseline is safe: every difference is then a conflict.
+//!
+//! Each baseline is a file in `node/bind-baselines`, which older releases ignore.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::collections::BTreeMap;
+use crate::host::disk::state_file;
+use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::{Volumes, failed};
+use crate::host::runtime::{data_version, fs_timeout};
+use crate::host::transfer::rounds::Tree;
+use crate::model::encoding::wire::Kind;
+use crate::model::engine::volume::Fingerprint;
+use crate::model::local_data::contains;
+use crate::model::volume::NODE_VOLUMES_MAX;
+
+const DIRECTORY: &str = "node/bind-baselines";
+const VERSION: u16 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct StoredBaseline {
+    path: String,
+    digest: String,
+    entries: BTreeMap<String, String>,
+}
+
+impl Volumes {
+    fn baseline_file(&self, name: &str) -> PathBuf {
+        self.mounter.data_root.join(DIRECTORY).join(Tree::key(name))
+    }
+
+    /// `None` if the bind has no baseline, or its file is damaged.
+    pub(in crate::host::runtime) fn baseline(&self, name: &str) -> Option<Fingerprint> {
+        let stored = state_file::read(&self.baseline_file(name), Kind::BIND_BASELINE, VERSION);
+        let StoredBaseline { path, digest, entries } = stored.ok()??;
+        (path == name).then_some(Fingerprint { digest, entries })
+    }
+
+    /// Stores or drops a baseline. Writes nothing if it is unchanged.
+    pub(crate) fn set_baseline(
+        &self,
+        name: &str,
+        baseline: Option<Fingerprint>,
+    ) -> Result<(), RuntimeError> {
+        let _guard = self.bind_stamps_lock.lock();
+        if self.baseline(name) == baseline {
+            return Ok(());
+        }
+        let file = self.baseline_file(name);
+        let Some(Fingerprint { digest, entries }) = baseline else {
+            return ignore_not_found(fs::remove_file(&file)).context("remove", &file);
+        };
+        let directory = self.mounter.data_root.join(DIRECTORY);
+        create_dir(&directory, 0o700)?;
+        make_room(&directory)?;
+        let stored = StoredBaseline { path: name.to_owned(), digest, entries };
+        state_file::write(&file, Kind::BIND_BASELINE, VERSION, &stored)
+            .map_err(|err| failed(&file, err))
+    }
+
+    /// Records the content of the configuration at and below `root`, which a move takes away.
+    pub(in crate::host::runtime::volume) fn record_moved_baselines(&self, root: &str) {
+        for (name, claim) in &self.current_claims() {
+            if claim.is_unwritten && contains(root, name) {
+                self.record_baseline(name);
+            }
+        }
+    }
+
+    /// Records the content of those of these binds that are live configuration with a standby.
+    pub(in crate::host::runtime) fn record_standby_baselines(&self, names: &[String]) {
+        for name in names {
+            let Some(claim) = self.claim(name) else { continue };
+            // The claim of a promotion arrives before its files.
+            let is_live = self.index.stamp(name).is_some_and(|stamp| stamp.id == claim.stamp.id)
+                && !claim.is_unconfirmed(self.are_claims_confirmed());
+            if is_live && claim.is_unwritten && claim.has_standby {
+                self.record_baseline(name);
+            }
+        }
+    }
+
+    fn record_baseline(&self, name: &str) {
+        let version = fs_timeout::access(name, |path| Ok(data_version::read(path)));
+        let baseline = version.ok().flatten().map(|version| version.fingerprint());
+        let stored = self.set_baseline(name, baseline);
+        log_err_chain!(warn, stored, "cannot record the baseline of {name:?}");
+    }
+}
+
+/// Removes the oldest baseline if there are [`NODE_VOLUMES_MAX`].
+fn make_room(directory: &Path) -> Result<(), RuntimeError> {
+    let files = Vec::from_iter(fs::read_dir(directory).context("list", directory)?.flatten());
+    if files.len() < NODE_VOLUMES_MAX {
+        return Ok(());
+    }
+    let written = |file: &&fs::DirEntry| file.metadata().and_then(|it| it.modified()).ok();
+    let Some(oldest) = files.iter().min_by_key(written) else { return Ok(()) };
+    fs::remove_file(oldest.path()).context("remove", &oldest.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::encoding::wire;
+
+    #[test]
+    fn the_file_format_is_stable() {
+        let stored = StoredBaseline {
+            path: "/a".to_owned(),
+            digest: "d".to_owned(),
+            entries: [("f".to_owned(), "1".to_owned())].into(),
+        };
+        assert_eq!(
+            wire::encode(Kind::BIND_BASELINE, VERSION, &stored, 99).unwrap(),
+            [119, 0, 1, 0, 10, 0, 0, 0, 2, b'/', b'a', 1, b'd', 1, 1, b'f', 1, b'1']
+        );
+    }
+}
