@@ -145,8 +145,11 @@ fn a_disk_that_loses_metadata_is_found_with_default_settings() {
     wait_for_state(&site, "Behind");
     assert!(site.problems().contains(cause), "{}", site.problems());
 
+    // The power cut would also end the FUSE driver, because its mount point is in pi1's directory.
+    drop(disk);
     site.promote_second();
     site.lose(PI1);
+    let disk = Disk::mount(&site, PI2, NTFS, 8);
     let refusal = site.fails("takeover");
     assert!(refusal.contains(cause), "{refusal}");
     drop(disk);

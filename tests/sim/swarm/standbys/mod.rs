@@ -50,6 +50,7 @@ pub(crate) const REQUIRED_EVENTS: &[&str] = &[
     "stops between volumes",
     "standbys that fell behind",
     "removed standbys",
+    "removals during a publication",
     "tasks held after a restart",
     "outages that an extended lease outlasted",
     "stops by an extended lease",

@@ -29,16 +29,17 @@ impl World {
     }
 
     /// Refuses the member at this position in one of four switchovers. Without the old holder
-    /// there is no way back, so the user then repairs the disk.
+    /// there is no way back, so the user then repairs the disk. Any publication can fail briefly.
     pub(super) fn check_destination(
-        &self,
+        &mut self,
         operation: &Operation,
         position: usize,
     ) -> Result<(), Failure> {
         let is_broken = self.standbys.switchovers.publishing.contains_key(&operation.step)
             && operation.step % 8 == position as u64
             && self.reference.store.node(operation.holder).is_some();
-        require(!is_broken, operation.standby, "the disk does not take the files")
+        let fails_briefly = self.faults_enabled && self.rng.one_in(6);
+        require(!is_broken && !fails_briefly, operation.standby, "the disk does not take the files")
     }
 
     /// The switchovers that have rolled back since the last call.

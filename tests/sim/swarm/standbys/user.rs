@@ -32,11 +32,14 @@ impl World {
                 self.count("promotions of a group that has grown");
                 begin(Goal::Promotion)
             }
-            0..=2 if records.len() < 2 => self.add_standby(group),
-            // A removal after a failed publication gives up the data.
-            3 if record.phase != Phase::Publishing || record.error.is_empty() => {
+            // The leader has to refuse this, also if the publication fails before it arrives.
+            _ if record.phase == Phase::Publishing && record.error.is_empty() => {
+                self.count("removals during a publication");
                 Some(remove(&record))
             }
+            0..=2 if records.len() < 2 => self.add_standby(group),
+            // A removal after a failed publication gives up the data.
+            3 if record.phase != Phase::Publishing => Some(remove(&record)),
             4 | 5 => begin(Goal::Switchover),
             6 if record.id.is_multiple_of(2) => {
                 Some(Command::Standby(StandbyCommand::PromoteDamaged { id: record.id }))
