@@ -16,6 +16,7 @@ mod exact;
 mod extract;
 pub(crate) mod header;
 pub(crate) mod metadata;
+pub(crate) mod mounts;
 mod pack;
 mod privileged;
 mod reader;

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, linkat};
 
+use crate::archive::mounts::missing_mount;
 use crate::cli::error::{CliError, plain};
+use crate::model::volume::argument;
 
 /// A file with mode 0600. Dropping it without [`AtomicFile::commit`] discards it.
 #[derive(Debug)]
@@ -32,6 +34,7 @@ enum Storage {
 impl AtomicFile {
     /// Follows a symbolic link at `path`. An existing file stays until the commit.
     pub(crate) fn create(path: &str) -> Result<Self, CliError> {
+        require_mounted(Path::new(path))?;
         Self::open(Path::new(path))
             .map_err(|source| CliError::File { path: path.to_owned(), source })
     }
@@ -87,6 +90,22 @@ impl Drop for AtomicFile {
             eprintln!("skep: cannot remove {:?}: {error}", self.temporary);
         }
     }
+}
+
+/// Refuses a path below an entry of fstab that is not mounted. The file would go to the wrong disk,
+/// and the next mount would hide it.
+pub(crate) fn require_mounted(path: &Path) -> Result<(), CliError> {
+    let missing = std::path::absolute(path).and_then(|path| missing_mount(&path));
+    let missing =
+        missing.map_err(|source| CliError::File { path: path.display().to_string(), source })?;
+    let Some(point) = missing else { return Ok(()) };
+    Err(plain(format!(
+        "cannot write {}, because {} is in /etc/fstab but not mounted: connect its disk and run \
+         'mount {}', or name another place",
+        path.display(),
+        point.display(),
+        argument(&point.to_string_lossy())
+    )))
 }
 
 fn directory(path: &Path) -> &Path {
