@@ -77,6 +77,33 @@ fn estimate(directory: &Path, skipped: &[PathBuf], depth: usize) -> u64 {
     bytes
 }
 
+/// The directories below `root` with a matching name, relative to it. Follows no symbolic link, and
+/// skips what it cannot read and the absolute paths in `skipped`.
+pub(crate) fn find_directories(
+    root: &Path,
+    skipped: &[PathBuf],
+    matches: fn(&str) -> bool,
+) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut pending = vec![PathBuf::new()];
+    while let Some(directory) = pending.pop() {
+        for entry in std::fs::read_dir(root.join(&directory)).into_iter().flatten().flatten() {
+            if !entry.file_type().is_ok_and(|kind| kind.is_dir()) || skipped.contains(&entry.path())
+            {
+                continue;
+            }
+            let path = directory.join(entry.file_name());
+            if matches(&entry.file_name().to_string_lossy()) {
+                found.push(path);
+            } else if path.iter().count() < DEPTH_MAX {
+                pending.push(path);
+            }
+        }
+    }
+    found.sort();
+    found
+}
+
 fn checksum_block(checksum: u32) -> Vec<u8> {
     let mut block = format!("{CHECKSUM_PREFIX}{checksum:08x}\n").into_bytes();
     block.resize(BLOCK, 0);

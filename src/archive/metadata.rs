@@ -13,6 +13,7 @@ use rustix::fs::{self, AtFlags, CWD, Gid, Mode, Timespec, Timestamps, Uid, Xattr
 use rustix::io::Errno;
 
 use super::acl::{ACCESS_ACL, is_acl, mode_without_acl};
+use super::origin::is_origin;
 use super::reader::{Entry, Kind};
 use super::tree::descriptor_path;
 
@@ -53,7 +54,7 @@ pub(crate) enum Fidelity {
     Portable,
     /// The first copy into a volume keeps portable attributes. A file server may refuse any.
     BestEffort,
-    /// Imports and moves keep all attributes of a volume, or fail.
+    /// Imports and moves keep all attributes of a volume, or fail. The file system may lack the origin.
     Exact,
 }
 
@@ -66,7 +67,7 @@ impl Fidelity {
         match self {
             Self::Portable => errno == Errno::NOTSUP && name != CAPABILITY,
             Self::BestEffort => matches!(errno, Errno::NOTSUP | Errno::PERM),
-            Self::Exact => false,
+            Self::Exact => is_origin(name) && matches!(errno, Errno::NOTSUP | Errno::PERM),
         }
     }
 }
@@ -103,8 +104,11 @@ impl Metadata {
             fs::chownat(file, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)
                 .map_err(|errno| failed(&format!("change its owner to {uid}:{gid}"), errno))?;
         }
-        if fidelity != Fidelity::Portable {
-            remove_xattrs(file, is_acl)?;
+        match fidelity {
+            Fidelity::Portable => {}
+            Fidelity::BestEffort => remove_xattrs(file, is_acl)?,
+            // A copy must not keep the origin of the data that it replaces.
+            Fidelity::Exact => remove_xattrs(file, |name| is_acl(name) || is_origin(name))?,
         }
         // Attributes precede the mode, because only root may set them on a read-only file.
         let mut acl = None;

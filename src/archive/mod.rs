@@ -17,6 +17,7 @@ mod extract;
 pub(crate) mod header;
 pub(crate) mod metadata;
 pub(crate) mod mounts;
+pub(crate) mod origin;
 mod pack;
 mod privileged;
 mod reader;
@@ -26,7 +27,7 @@ mod tests;
 mod tree;
 
 pub(crate) use acl::is_acl;
-pub(crate) use backup::{Backup, copy_backup, restore};
+pub(crate) use backup::{Backup, copy_backup, find_directories, restore};
 pub(crate) use decompress::decompress;
 pub use error::ArchiveError;
 pub(crate) use extract::{ExtractOptions, Extracted, Owner, Rename, extract};

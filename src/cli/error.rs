@@ -106,10 +106,13 @@ impl CliError {
         }
     }
 
-    /// Appends text to the message of an error that has a code.
+    /// Appends text to the message of a plain error, or of one that has a code.
     #[must_use]
     pub(crate) fn with_suffix(mut self, text: &str) -> Self {
-        if let Self::Daemon { message, .. } | Self::Coded(CodedError { message, .. }) = &mut self {
+        if let Self::Plain(message)
+        | Self::Daemon { message, .. }
+        | Self::Coded(CodedError { message, .. }) = &mut self
+        {
             message.push_str(text);
         }
         self

@@ -7,6 +7,7 @@ use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
+use crate::base::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::daemon::engine::Engine;
 use crate::logic::data::Catalog;
@@ -53,7 +54,16 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         .iter()
         .map(|saved| restored_service(name, saved, change.shared_tags.contains(&saved.key)));
     let restored = restored.collect::<Result<Vec<_>, _>>()?;
+    let stopped = change.stopped_by_backup.as_ref().map(|names| {
+        let services = view.services.iter();
+        let named = services.filter(|service| names.contains(&service.spec.name.to_string()));
+        BTreeMap::from_iter(named.map(|service| (service.id, service.spec.task.force_update)))
+    });
     edit(engine, name, &|record| {
+        if let Some(stopped) = &stopped {
+            record.history.stopped_by_backup.clone_from(stopped);
+        }
+        record.history.is_restored |= !restored.is_empty();
         let ProjectChange { home, forget_standby, pending_standbys, restoring, .. } =
             change.clone();
         record.home = home.unwrap_or_else(|| record.home.clone());

@@ -10,7 +10,9 @@ use crate::logic::manager::io::{Command, CommandError, View};
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::task::TaskSpec;
-use crate::model::project_record::{LEVEL, ProjectRecord, RESOURCE_KIND, RemovedService, evicted};
+use crate::model::project_record::{
+    HISTORY_LEVEL, History, LEVEL, ProjectRecord, RESOURCE_KIND, RemovedService, evicted,
+};
 use crate::model::resource::Resource;
 
 /// How often a change starts again after a concurrent one. It then fails.
@@ -39,6 +41,7 @@ pub(super) fn forget(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
             record.removed.clear();
         }
         record.restoring.clear();
+        record.history = History { is_retired: !record.removed.is_empty(), ..History::default() };
     })?;
     Ok(Reply::empty(204))
 }
@@ -58,7 +61,11 @@ pub(super) fn edit(
         let old = old.unwrap_or_default();
         let mut record = old.clone();
         change(&mut record);
-        if record == old || view.cluster.as_ref().is_none_or(|it| it.feature_level < LEVEL) {
+        let level = view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level);
+        if level < HISTORY_LEVEL {
+            record.history = History::default();
+        }
+        if record == old || level < LEVEL {
             return Ok(());
         }
         let payload = record.encode().map_err(|error| ApiError::invalid(error.to_string()))?;

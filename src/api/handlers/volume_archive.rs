@@ -6,6 +6,7 @@
 //! two archives.
 
 use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,13 +15,15 @@ use crate::api::Api;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::archive::{ArchiveError, Backup};
+use crate::archive::{ArchiveError, Backup, descriptor_path, find_directories};
 use crate::daemon::engine::Engine;
 use crate::daemon::engine::volumes::{Export, ImportMode};
+use crate::model::engine::project_backup::{MANIFEST, is_directory_name};
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
 use crate::model::engine::volume::{
     EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER, EXPORT_SIZES_HEADER,
 };
+use crate::model::volume::is_bind;
 use crate::model::volume_move::GROUP_MAX;
 
 /// How often a running export renews its pause.
@@ -28,7 +31,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `GET`: exports a temporary copy if the volume has writers. With `noCopy`, or if that fails, it
 /// pauses them until the end. With `noPause`, it does neither. Each `with` adds an archive of the same
-/// instant. With `onlySizes`, the response has only its headers.
+/// instant. With `onlySizes`, the response has only its headers. With `withoutBackups`, it leaves
+/// out the backups of projects that are inside a bind source.
 pub(super) fn export(
     api: &Arc<Api>,
     name: &str,
@@ -41,7 +45,17 @@ pub(super) fn export(
             "at most {GROUP_MAX} volumes can be exported together"
         )));
     }
-    let (sizes, export) = api.engine.volume_data()?.open(&names)?;
+    let (mut sizes, export) = api.engine.volume_data()?.open(&names)?;
+    let mut backups = vec![Vec::new(); names.len()];
+    for (at, name) in names.iter().enumerate() {
+        if is_bind(name) && request.query.flag("withoutBackups") {
+            let root = export.root(at).map_err(io_error)?;
+            let path = descriptor_path(&root);
+            backups[at] = find_directories(&path, &[], is_directory_name);
+            let bytes = backups[at].iter().map(|inner| Backup::estimate(&path.join(inner), &[]));
+            sizes[at] = sizes[at].saturating_sub(bytes.sum());
+        }
+    }
     let sizes = Vec::from_iter(sizes.iter().map(u64::to_string));
     let headers =
         vec![(EXPORT_SIZE_HEADER, sizes[0].clone()), (EXPORT_SIZES_HEADER, sizes.join(","))];
@@ -55,8 +69,8 @@ pub(super) fn export(
     let (api, name, pauses) = (Arc::clone(api), name.to_owned(), !request.query.flag("noPause"));
     let copies = pauses && !request.query.flag("noCopy");
     let write = Box::new(move |out: &mut StreamWriter| {
-        let Err(error) = write_export(api.engine.as_ref(), &names, export, pauses, copies, out)
-        else {
+        let engine = api.engine.as_ref();
+        let Err(error) = write_export(engine, &names, &backups, export, pauses, copies, out) else {
             return Ok(());
         };
         log::warn!("the export of volume {name} failed: {}", error.message);
@@ -66,9 +80,11 @@ pub(super) fn export(
     Ok(Reply::Stream { content_type: MULTIPLEXED_STREAM, headers, write })
 }
 
+/// `backups` has, for each name, the directories of backups that its archive leaves out.
 fn write_export<'a>(
     engine: &'a dyn Engine,
     names: &[String],
+    backups: &[Vec<PathBuf>],
     mut export: Export<'a>,
     mut pauses: bool,
     copies: bool,
@@ -107,7 +123,7 @@ fn write_export<'a>(
             write_frame(out, StdStream::Stdout, &trailer).map_err(io_error)?;
             write_frame(out, StdStream::Stdin, &[]).map_err(io_error)?;
         }
-        trailer = write_archive(&export, at, name, out)?;
+        trailer = write_archive(&export, at, name, &backups[at], out)?;
     }
     drop(export);
     write_frame(out, StdStream::Stdout, &trailer).map_err(io_error)
@@ -118,12 +134,21 @@ fn write_archive(
     export: &Export<'_>,
     at: usize,
     name: &str,
+    backups: &[PathBuf],
     out: &mut StreamWriter,
 ) -> Result<Vec<u8>, ApiError> {
+    let mut skipped = Vec::new();
+    for directory in backups {
+        let path = Path::new(name).join(directory);
+        let notice = format!("The backup leaves out {path:?}: it is another backup.");
+        write_frame(out, StdStream::Stderr, notice.as_bytes()).map_err(io_error)?;
+        let entry = Path::new(".").join(directory);
+        skipped.extend([entry.with_file_name(MANIFEST), entry]);
+    }
     let root = export.root(at).map_err(io_error)?;
     let is_file = root.metadata().map_err(io_error)?.is_file();
     let entry = name.rsplit('/').next().filter(|_| is_file).unwrap_or(".");
-    let mut backup = Backup::new(root, entry.as_bytes(), Vec::new())?;
+    let mut backup = Backup::new(root, entry.as_bytes(), skipped)?;
     let (mut chunk, mut renewed) = (Vec::new(), Instant::now());
     loop {
         chunk.clear();

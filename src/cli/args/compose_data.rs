@@ -51,9 +51,12 @@ pub struct Backup {
     /// leave out a volume, a bind source or a path in the project's folder
     #[argh(option, arg_name = "name")]
     pub exclude: Vec<String>,
-    /// save a volume or bind source although it is large and read-only
+    /// save a volume or bind source although it is large and read-only, or unused
     #[argh(option, arg_name = "name")]
     pub include: Vec<String>,
+    /// replace the previous backup even if data has been lost or recreated since
+    #[argh(switch)]
+    pub replace: bool,
     /// stop the services meanwhile, so that all data shows one instant
     #[argh(switch)]
     pub stop: bool,

@@ -64,11 +64,12 @@ fn inspect_node(client: &Client, names: &[String], measure: bool) -> Vec<Status>
     names.iter().map_while(request).collect()
 }
 
-/// The request for the archives of a node's volumes and bind sources, which show one instant.
+/// The request for the archives of a node's volumes and bind sources, which show one instant. They
+/// lack the backups of projects that are inside a bind source.
 pub(crate) fn export_path(names: &[String]) -> String {
     let others = names.iter().skip(1).map(|it| format!("&with={}", encode(it)));
     format!(
-        "/skep/volumes/{}/archive?{}",
+        "/skep/volumes/{}/archive?withoutBackups=true{}",
         encode(names.first().map_or("", |it| it)),
         String::from_iter(others)
     )

@@ -6,19 +6,24 @@
 use serde::{Deserialize, Serialize};
 
 use super::compose_labels::{CONFIG_FILES, ONE_OFF, PROJECT, SERVICE};
+use super::encoding::schema::Since;
 use super::encoding::wire::{self, Kind, WireError};
 use super::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
 use super::resource::{PAYLOAD_BYTES_MAX, Resource};
-use super::service::{Labels, Mount, MountKind, Placement, ServiceSpec};
+use super::service::{Labels, Mount, MountKind, Placement, Service, ServiceSpec};
 use super::standby::Settings;
 use super::update_labels;
-use crate::base::id::{NodeId, ResourceId};
+use crate::base::collections::BTreeMap;
+use crate::base::id::{NodeId, ResourceId, ServiceId};
 
 /// The kind of the store resources. Their name is the project's.
 pub const RESOURCE_KIND: &str = "project";
 
 /// The feature level from which the leader writes records.
 pub const LEVEL: u32 = 12;
+
+/// The feature level from which a record has [`ProjectRecord::history`].
+pub const HISTORY_LEVEL: u32 = 13;
 
 /// The label of a removed service whose image comes from a backup. The next deploy takes no other.
 pub const LABEL_RESTORED: &str = "skep.restored";
@@ -47,6 +52,29 @@ pub struct ProjectRecord {
     pub pending_standbys: Vec<String>,
     /// The backup that `compose restore` has not finished writing, or an empty string.
     pub restoring: String,
+    #[serde(with = "Since::<13>")]
+    pub history: History,
+}
+
+/// What earlier commands have done to a project, for the next backup and the cluster check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The services that `compose backup --stop` is about to stop, by ID, with their `ForceUpdate`.
+    /// Every start changes that, so an entry does not apply to a later stop.
+    pub stopped_by_backup: BTreeMap<ServiceId, u64>,
+    /// `compose restore` has brought the project's data to this cluster.
+    pub is_restored: bool,
+    /// `compose down --volumes` has run since the last removal of a service.
+    pub is_retired: bool,
+}
+
+impl History {
+    /// Whether a backup has stopped this service, and nothing has started it since.
+    #[must_use]
+    pub fn is_stopped_by_backup(&self, service: &Service) -> bool {
+        service.spec.stopped
+            && self.stopped_by_backup.get(&service.id) == Some(&service.spec.task.force_update)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +141,7 @@ impl ProjectRecord {
         self.removed.retain(|it| it.name != service.name);
         self.removed.drain(..self.removed.len().saturating_sub(SERVICES_MAX - 1));
         self.removed.push(service);
+        self.history.is_retired = false;
     }
 
     pub fn add_folder(&mut self, folder: Folder) {
@@ -160,10 +189,26 @@ mod tests {
             standby: Some(StandbyWish { node, settings: Settings::default(), excluded }),
             pending_standbys: vec!["shop_data".to_owned()],
             restoring: "/backup".to_owned(),
+            history: History::default(),
         };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../tests/data/wire/project-record-1.hex"]
+            .assert_eq(&format!("{text}\n"));
+        assert_eq!(ProjectRecord::decode(&bytes), Ok(record));
+    }
+
+    #[test]
+    fn the_history_has_golden_bytes() {
+        let history = History {
+            stopped_by_backup: [(ServiceId::new(5), 3)].into(),
+            is_restored: true,
+            is_retired: true,
+        };
+        let record = ProjectRecord { history, ..ProjectRecord::default() };
+        let bytes = record.encode().unwrap();
+        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        expect_test::expect_file!["../../../tests/data/wire/project-record-level-13.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(ProjectRecord::decode(&bytes), Ok(record));
     }

@@ -19,6 +19,7 @@ use super::rootdir::RootDir;
 use crate::archive::metadata::{
     Fidelity, Metadata, is_portable_xattr, mtime_of, read_xattrs, set_mtime,
 };
+use crate::archive::origin;
 use crate::archive::{descriptor_path, is_acl};
 
 /// A source directory in an image.
@@ -109,7 +110,9 @@ pub(super) fn copy_metadata(from: &Path, to: &Path) -> Result<(), RuntimeError> 
 }
 
 /// Copies the owner and mode of directory `from` to `to`, with the ACLs that the mode summarizes.
+/// `to` also gets the origin, because it stands for the same data.
 pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+    origin::set(to, &origin::get(from)).context("set the origin of", to)?;
     copy_metadata_with(&from.join("."), &to.join("."), is_acl, None)
 }
 

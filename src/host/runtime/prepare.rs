@@ -75,6 +75,7 @@ impl Runtime {
         )?;
         self.volumes.stamp_binds(&inputs.claimed_binds);
         self.volumes.record_standby_baselines(&inputs.claimed_binds);
+        self.volumes.renew_origins(&volumes, &inputs.container.mounts, &inputs.claimed_binds);
         super::stale_binds::record(&paths, &inputs.container.mounts)?;
         mounts.extend(super::files::write(&paths.files(), &inputs.files)?);
         hit(Point::ContainerVolumes);

@@ -33,10 +33,13 @@ test_offsite_backup() {
 
   # Only the backup that cron starts has this row.
   sql pi1 "INSERT INTO orders VALUES ('wax')"
+  # An installation without the package is in /usr/local/bin, which is not in cron's PATH.
+  as root@pi1 'install /dev/stdin /usr/local/bin/skep' <<<$'#!/bin/sh\ntouch /run/local-skep\nexec /usr/bin/skep "$@"'
   as root@pi1 'echo >/etc/crontab && cron'
   eventually "cron starts the job" yes as root@pi1 'test -e /var/log/nightly-backup.log && echo yes'
   as root@pi1 'rm /etc/cron.d/nightly-backup'
   wait_for "the cron job to end" cron_job_ended
+  as root@pi1 'rm /usr/local/bin/skep /run/local-skep' || die "the cron job does not search /usr/local/bin"
 
   # The last snapshot must stay complete when the volume's node is down.
   remove_machine pi2

@@ -56,6 +56,10 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
             let text = format!("project {}: {}", it.name, it.problem);
             findings.add_named("projects", Problem, &it.name, &text, "");
         }
+        if !it.stopped_by_backup.is_empty() {
+            let text = format!("project {}: {}", it.name, it.stopped_by_backup);
+            findings.add_named("projects", Failed, &it.name, &text, "");
+        }
         if !it.hint.is_empty() {
             findings.add_named("projects", Info, &it.name, &it.hint, "");
         }

@@ -23,6 +23,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings::{self, labels};
 use crate::cli::output::age::{now_micros, parse_micros};
 use crate::cli::output::table::natural_cmp;
+use crate::cli::update_lock::is_held_by_backup;
 use crate::model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
 use crate::model::engine::usage::{NodeUsage, Usage};
 use crate::model::error_code::ErrorCode;
@@ -86,6 +87,9 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
         }
         response => response?,
     };
+    for project in cluster.projects.iter_mut().filter(|it| is_held_by_backup(&it.name)) {
+        project.stopped_by_backup.clear();
+    }
     let members = std::mem::take(&mut cluster.members);
     let names: Vec<_> = members.iter().map(|it| (&*it.hostname, &*it.addr)).collect();
     let client = |(member, hostname): (&Member, String)| NodeClient {

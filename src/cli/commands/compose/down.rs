@@ -12,7 +12,7 @@ use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::removal::list_removals;
 use crate::cli::deploy::spec::{image_of, key_of};
 use crate::cli::deploy::wait::wait_until_stopped;
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::{CliError, ignore_not_found, plain};
 use crate::compose::project::is_enabled;
 use crate::compose::translate::default_image;
 use crate::model::image::reference::Reference;
@@ -56,8 +56,8 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
         project_files::store(&project.name, &<_>::default(), ctx)?;
         // The volumes of a service that an earlier command has removed may remain.
         let recorded = cluster::removed_services(&ctx.client, &project.name)?;
-        if !recorded.is_empty() && recorded.iter().all(|it| project.selects(key_of(it))) {
-            ctx.client.delete(&cluster::record_path(&project.name))?;
+        if recorded.iter().all(|it| project.selects(key_of(it))) {
+            ignore_not_found(ctx.client.delete(&cluster::record_path(&project.name)))?;
         }
     }
     remove_images(ctx, &images)

@@ -3,8 +3,9 @@
 //!
 //! A project is not one [`Group`]: its data may be on several nodes, and a service that is tied to its
 //! node must not keep the others there. [`standby`] protects its groups, and [`relocation`] checks
-//! their move.
+//! their move. [`interrupted`] reports the commands that have not ended.
 
+mod interrupted;
 mod relocation;
 mod standby;
 
@@ -18,10 +19,10 @@ use crate::model::engine::project::{
 };
 use crate::model::host_path::may_hold_data;
 use crate::model::kind::ServiceKind;
-use crate::model::local_data::{LABEL_NAMESPACE, contains};
+use crate::model::local_data::{LABEL_NAMESPACE, contains, parse_volume_name};
 use crate::model::project_record::{Folder, ProjectRecord};
 use crate::model::service::Service;
-use crate::model::volume::{argument, is_bind};
+use crate::model::volume::{Claim, argument, is_bind};
 
 #[derive(Debug)]
 pub struct Project<'a> {
@@ -62,11 +63,27 @@ impl<'a> Project<'a> {
         let mut project =
             Self { catalog, name, record, services, parts: Vec::new(), has_pending_claims: false };
         project.services.clone().into_iter().for_each(|service| project.add_service(service));
-        for (name, record) in catalog.records("").into_iter().filter(|_| !removed.is_empty()) {
+        for (name, record) in catalog.records("") {
+            let is_of_run = |claim: &Claim| project.is_claim_of_run(&name, claim);
+            let only_runs = record.claims.first().filter(|_| record.claims.iter().all(is_of_run));
             let claim = record.claims.iter().find(|it| removed.contains(&it.service));
-            claim.inspect(|it| project.add(&name, it.node));
+            claim.or(only_runs).inspect(|it| project.add(&name, it.node));
         }
         project
+    }
+
+    /// Whether a container of this project's `compose run` has made the claim on a named volume. The
+    /// claim outlives the container, and keeps only its name: `PROJECT_SERVICE-run-NUMBER`.
+    fn is_claim_of_run(&self, data: &str, claim: &Claim) -> bool {
+        let Some((service, number)) = claim.service.rsplit_once("-run-") else { return false };
+        let is_in =
+            |project: &str| service.strip_prefix(project).is_some_and(|key| key.starts_with('_'));
+        let mut projects = self.catalog.projects().keys();
+        number.parse::<u32>().is_ok()
+            && is_in(self.name)
+            && !projects.any(|other| other.len() > self.name.len() && is_in(other))
+            && !is_bind(data)
+            && parse_volume_name(data, &claim.service).is_none()
     }
 
     fn add_service(&mut self, service: &Service) {
@@ -134,6 +151,11 @@ impl<'a> Project<'a> {
             standby: self.standby_state(),
             folders: self.record.folders.iter().map(folder).collect(),
             restoring: self.record.restoring.clone(),
+            stopped_by_backup: self
+                .stopped_by_backup()
+                .map(|it| it.spec.name.to_string())
+                .collect(),
+            is_restored: self.record.history.is_restored,
         }
     }
 
@@ -234,7 +256,7 @@ impl<'a> Project<'a> {
     }
 }
 
-/// What the cluster check reports about the deployed projects.
+/// What the cluster check reports about the projects.
 #[must_use]
 pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
     let deployed = catalog.store.services().filter_map(|it| {
@@ -242,14 +264,25 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
         (it.spec.kind() == ServiceKind::Compose || catalog.projects().contains_key(name))
             .then_some(name)
     });
-    let notice = |name: &String| {
+    let deployed = BTreeSet::from_iter(deployed);
+    let mut notices = Vec::new();
+    for name in &deployed {
         let project = Project::new(catalog, name, &[]);
-        let (problem, hint) = (project.standby_state().problem, project.hint().unwrap_or_default());
-        (!problem.is_empty() || !hint.is_empty()).then(|| ProjectNotice {
-            name: name.clone(),
-            problem,
-            hint,
-        })
-    };
-    BTreeSet::from_iter(deployed).into_iter().filter_map(notice).collect()
+        let notice = ProjectNotice {
+            name: (*name).clone(),
+            problem: project.standby_state().problem,
+            hint: project.hint().unwrap_or_default(),
+            stopped_by_backup: project.backup_problem().unwrap_or_default(),
+        };
+        let texts = [&notice.problem, &notice.hint, &notice.stopped_by_backup];
+        if texts.iter().any(|text| !text.is_empty()) {
+            notices.push(notice);
+        }
+    }
+    for (name, record) in catalog.projects().iter().filter(|(name, _)| !deployed.contains(name)) {
+        if let Some(problem) = interrupted::problem_while_down(name, record) {
+            notices.push(ProjectNotice { name: name.clone(), problem, ..<_>::default() });
+        }
+    }
+    notices
 }

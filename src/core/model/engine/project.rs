@@ -55,6 +55,10 @@ engine! {
             folders: Vec<ProjectFolder>,
             /// The backup whose restore has not ended.
             restoring: String,
+            /// The full names of the services that `compose backup --stop` has not started again.
+            stopped_by_backup: Vec<String>,
+            /// `compose restore` has brought the project's data to this cluster.
+            is_restored: bool,
         }
     }
 
@@ -120,12 +124,20 @@ engine! {
             restored: Vec<SavedService>,
             /// The keys of those among them whose tags that deploy must not move.
             shared_tags: Vec<String>,
+            /// The full names of the services that a backup is about to stop.
+            stopped_by_backup: Option<Vec<String>>,
         }
     }
 
     /// What the cluster check says about a project. Each text includes its command.
     ProjectNotice {
-        omit { name: String, problem: String, hint: String }
+        omit {
+            name: String,
+            problem: String,
+            hint: String,
+            /// A problem, unless a backup of the project is still running.
+            stopped_by_backup: String,
+        }
     }
 }
 

@@ -7,6 +7,9 @@
 //!
 //! The manifest has the length and CRC-32 of each archive. Its own checksum is the CRC-32 of its text
 //! with eight zeros in that place.
+//!
+//! A copy through another system may add a byte order mark or carriage returns, and may change the case
+//! of names. None of that makes the backup unusable.
 
 use super::decode::read;
 use super::engine;
@@ -18,6 +21,9 @@ pub const MANIFEST: &str = "manifest.json";
 
 /// A larger manifest is refused.
 pub const MANIFEST_BYTES_MAX: u64 = 4 << 20;
+
+/// A manifest with more values is refused before it is parsed, because each one needs memory.
+const VALUES_MAX: usize = 50_000;
 
 const FORMAT: u32 = 1;
 const DIRECTORY_PREFIX: &str = "archives-";
@@ -48,6 +54,8 @@ engine! {
             /// The images that no registry has. Their names are those of `SavedService::image`.
             images: Vec<Archive>,
             left_out: Vec<LeftOut>,
+            /// Of the cluster that ran the project. Release 0.9.0 wrote none.
+            cluster_id: String = "ClusterID",
         }
     }
 
@@ -85,13 +93,14 @@ pub fn directory_name(time: &str, number: u32) -> String {
     format!("{DIRECTORY_PREFIX}{time}Z-{number}")
 }
 
-/// Whether [`directory_name`] has made this name.
+/// Whether [`directory_name`] has made this name, in any case.
 #[must_use]
 pub fn is_directory_name(name: &str) -> bool {
-    let parts = name.strip_prefix(DIRECTORY_PREFIX).and_then(|it| it.split_once("Z-"));
+    let name = name.to_ascii_lowercase();
+    let parts = name.strip_prefix(DIRECTORY_PREFIX).and_then(|it| it.split_once("z-"));
     parts.is_some_and(|(time, number)| {
         time.len() == 15
-            && [time, number].concat().replacen('T', "", 1).bytes().all(|it| it.is_ascii_digit())
+            && [time, number].concat().replacen('t', "", 1).bytes().all(|it| it.is_ascii_digit())
     })
 }
 
@@ -106,13 +115,21 @@ impl Manifest {
     /// # Errors
     /// Says why the bytes are no intact manifest that this release can read.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let values = bytes.iter().filter(|byte| b",{[".contains(byte)).count();
+        if bytes.len() as u64 > MANIFEST_BYTES_MAX || values > VALUES_MAX {
+            return Err("it is too large for the manifest of a backup".to_owned());
+        }
+        if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
+            return Err("a program has converted it to UTF-16: convert it back to UTF-8".to_owned());
+        }
         let text = str::from_utf8(bytes).unwrap_or_default();
+        let text = &text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
         let (head, rest) =
             text.split_once(CHECKSUM_KEY).ok_or("it is not the manifest of a backup")?;
         let (checksum, tail) = rest.split_at_checked(NO_CHECKSUM.len()).unwrap_or_default();
         let unsealed = [head, CHECKSUM_KEY, NO_CHECKSUM, tail].concat();
         if checksum != format!("{:08x}", crc32fast::hash(unsealed.as_bytes())) {
-            return Err("it is damaged: its checksum does not match".to_owned());
+            return Err("it is damaged or was edited: its checksum does not match".to_owned());
         }
         let mut manifest = Self::default();
         let parsed = read(&mut manifest, &mut serde_json::Deserializer::from_str(text));

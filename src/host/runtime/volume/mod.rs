@@ -17,6 +17,7 @@ mod fill;
 mod index;
 mod mounter;
 mod options;
+mod origin;
 pub(super) mod size;
 pub(crate) mod snapshot;
 mod standby;

@@ -4,6 +4,8 @@
 //! content `first` on pi1. Where a message names a remedy, the row runs the printed command.
 
 mod alarms;
+mod backup_accidents;
+mod backup_contents;
 mod destinations;
 mod edits;
 mod fixture;

@@ -2,21 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::archive::Backup;
+use crate::archive::{Backup, find_directories, mounts};
 use crate::cli::args::compose_data::Backup as Args;
 use crate::cli::client::{Client, data, encode};
 use crate::cli::commands::compose::standby::resolve;
 use crate::cli::context::Context;
 use crate::cli::deploy::spec::{image_of, key_of};
 use crate::cli::error::{CliError, plain};
+use crate::compose::node::Node;
 use crate::compose::project::Project;
 use crate::model::engine::project::{LeftOut, ProjectFiles, ProjectGroup, ProjectState};
-use crate::model::engine::project_backup::SavedService;
+use crate::model::engine::project_backup::{MANIFEST, SavedService, is_directory_name};
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::{LABEL_IMAGE, contains};
 use crate::model::standby::READ_ONLY_BYTES_MAX;
-use crate::model::volume::is_bind;
 
 /// Data of one node that is exported at one instant.
 pub(super) struct Export {
@@ -73,12 +73,13 @@ impl Content {
         content.left_out.retain(|it| !contains(folder, &it.name));
         excluded.iter().for_each(|name| content.leave_out(name, "it is excluded"));
         let own = ctx.client.brief_info()?.swarm.node_id;
+        let real_target = mounts::resolve(target);
         for group in &state.groups {
             content.add_configuration(group, folder, &ctx.client);
             let names = content.add_group(group, folder, &included, &ctx.client)?;
-            if let Some(outer) =
-                names.iter().find(|it| group.node_id == own && target.starts_with(it))
-            {
+            let has_target =
+                |name: &&String| real_target.starts_with(mounts::resolve(name.as_ref()));
+            if let Some(outer) = names.iter().filter(|_| group.node_id == own).find(has_target) {
                 return Err(plain(format!(
                     "the backup would contain itself: name a folder outside {outer}"
                 )));
@@ -108,10 +109,8 @@ impl Content {
                 .filter(|it| !content.is_configuration(it))
                 .chain(&excluded)
                 .filter(|it| *it != folder && contains(folder, it));
-            content.skipped = inside
-                .flat_map(|it| with_replaced(Path::new(it)))
-                .chain([target.to_owned()])
-                .collect();
+            content.skipped = inside.flat_map(|it| with_replaced(Path::new(it))).collect();
+            content.skip_backups(Path::new(folder), &real_target);
             content.bytes += Backup::estimate(Path::new(folder), &content.skipped);
         }
         Ok(content)
@@ -121,10 +120,22 @@ impl Content {
         self.left_out.push(LeftOut { name: name.to_owned(), reason: reason.to_owned() });
     }
 
-    /// Whether this is a volume that the backup neither saves nor leaves out on purpose.
-    pub(super) fn lacks_volume(&self, name: &str) -> bool {
-        let saved = self.exports.iter().flat_map(|it| &it.names);
-        !is_bind(name) && saved.chain(self.left_out.iter().map(|it| &it.name)).all(|it| it != name)
+    /// Leaves the new backup out of the archive of the folder, and any other that is in the folder.
+    fn skip_backups(&mut self, folder: &Path, real_target: &Path) {
+        let inner_target = real_target.strip_prefix(mounts::resolve(folder));
+        self.skipped.extend(inner_target.map(|inner| folder.join(inner)));
+        for inner in find_directories(folder, &self.skipped, is_directory_name) {
+            let archives = folder.join(inner);
+            self.leave_out(&archives.to_string_lossy(), "it is another backup");
+            self.skipped.extend([archives.with_file_name(MANIFEST), archives]);
+        }
+    }
+
+    /// Whether the backup saves this volume or bind source, or leaves it out on purpose.
+    pub(super) fn accounts_for(&self, name: &str) -> bool {
+        let saved = self.exports.iter().flat_map(|export| &export.names);
+        let mut known = saved.chain(self.left_out.iter().map(|left_out| &left_out.name));
+        self.is_configuration(name) || known.any(|other| contains(other, name))
     }
 
     fn is_configuration(&self, name: &str) -> bool {
@@ -245,14 +256,25 @@ pub(super) fn saved_service(spec: &ServiceSpec) -> SavedService {
     }
 }
 
+/// The mounts of this type in the file, including those of inactive profiles.
+pub(super) fn file_mounts<'a>(
+    project: &'a Project,
+    kind: &'a str,
+) -> impl Iterator<Item = &'a Node> {
+    let active = project.root.entries_at("services").map(|(_, service)| service);
+    let mounts = active.chain(project.inactive.values()).flat_map(|it| it.items_at("volumes"));
+    mounts.filter(move |mount| mount.str_at("type") == Some(kind))
+}
+
+/// The full names of the volumes that the file's services mount by name.
+pub(super) fn volume_names(project: &Project) -> impl Iterator<Item = &str> {
+    let keys = file_mounts(project, "volume").filter_map(|mount| mount.str_at("source"));
+    keys.filter_map(|key| project.root.get("volumes")?.get(key)?.str_at("name"))
+}
+
 /// The sources of the binds, as the file names them.
 pub(super) fn bind_sources(project: &Project) -> impl Iterator<Item = &str> {
-    let services =
-        project.root.entries_at("services").map(|it| it.1).chain(project.inactive.values());
-    let binds = services
-        .flat_map(|it| it.items_at("volumes"))
-        .filter(|it| it.str_at("type") == Some("bind"));
-    binds.filter_map(|it| it.str_at("source"))
+    file_mounts(project, "bind").filter_map(|mount| mount.str_at("source"))
 }
 
 /// A path as the file names it, or relative to the project's folder, if the path depends on either.

@@ -9,7 +9,7 @@ use super::failed;
 use crate::base::io_error::if_exists;
 use crate::base::units::human_size_3;
 use crate::cli::error::{CliError, error_line, plain, report};
-use crate::cli::output::atomic_file::AtomicFile;
+use crate::cli::output::atomic_file::{AtomicFile, require_mounted};
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::compose::translate::clean;
 use crate::model::engine::project_backup::{
@@ -57,9 +57,21 @@ pub(super) fn absolute(name: &str) -> Result<PathBuf, CliError> {
     Ok(clean(&std::path::absolute(name).map_err(failed(Path::new(name)))?))
 }
 
+/// The path of an entry whose name may have changed its case in a copy through another system.
+fn find_entry(directory: &Path, name: &str) -> PathBuf {
+    let exact = directory.join(name);
+    if exact.exists() {
+        return exact;
+    }
+    let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let similar = entries.find(|entry| entry.file_name().eq_ignore_ascii_case(name));
+    similar.map_or(exact, |entry| entry.path())
+}
+
 impl BackupFolder {
     fn lock(path: PathBuf) -> Result<(Self, Option<Manifest>), CliError> {
-        let (lock, file) = (File::open(&path).map_err(failed(&path))?, path.join(MANIFEST));
+        let lock = File::open(&path).map_err(failed(&path))?;
+        let file = find_entry(&path, MANIFEST);
         // Some network file systems have no locks.
         if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
             return Err(plain(format!(
@@ -68,8 +80,8 @@ impl BackupFolder {
             )));
         }
         let mut bytes = Vec::new();
-        let read =
-            File::open(&file).and_then(|it| it.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
+        let read = File::open(&file)
+            .and_then(|it| it.take(MANIFEST_BYTES_MAX + 1).read_to_end(&mut bytes));
         let manifest =
             if_exists(read).map_err(failed(&file))?.map(|_| Manifest::decode(&bytes)).transpose();
         let manifest = manifest.map_err(|cause| {
@@ -117,52 +129,42 @@ impl BackupFolder {
     }
 
     pub(super) fn path_of(&self, archive: &Archive) -> PathBuf {
-        self.path.join(&self.directory).join(&archive.file)
+        find_entry(&find_entry(&self.path, &self.directory), &archive.file)
     }
 
-    /// Begins a backup of about `bytes`, beside the project's previous one. That must not have the only
-    /// copy of data for which `is_lost` holds.
+    /// Opens the folder for a new backup of the project, and returns the previous one's manifest.
     pub(super) fn create(
         path: PathBuf,
         project: &str,
-        bytes: u64,
-        is_lost: &dyn Fn(&String) -> bool,
-    ) -> Result<Self, CliError> {
-        let mut private = DirBuilder::new();
-        // A missing parent may be the mount point of a disk that is not mounted.
-        match private.mode(0o700).create(&path) {
+    ) -> Result<(Self, Option<Manifest>), CliError> {
+        require_mounted(&path)?;
+        // A missing parent may be the mount point of a disk that fstab does not list.
+        match DirBuilder::new().mode(0o700).create(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             result => result
                 .map_err(|error| plain(format!("cannot create {}: {error}", path.display())))?,
         }
-        let (mut folder, previous) = Self::lock(path)?;
-        let shown = folder.path.display().to_string();
+        let (folder, previous) = Self::lock(path)?;
+        let shown = folder.path.display();
         let is_other = |name: &String| {
             name != "lost+found" && !name.starts_with(".skep-") && !is_directory_name(name)
         };
-        match previous {
-            Some(Manifest { project: other, .. }) if other != project => {
-                return Err(plain(format!(
-                    "{shown} has the backup of project {other}: name another folder"
-                )));
-            }
-            None if folder.entries()?.iter().any(is_other) => {
-                return Err(plain(format!(
-                    "{shown} has other files: name a new folder, such as {shown}/{project}"
-                )));
-            }
-            Some(Manifest { data, .. }) => {
-                if let Some(name) = data.iter().map(|it| &it.archive.name).find(|it| is_lost(it)) {
-                    return Err(plain(format!(
-                        "the backup in {shown} has volume {name}, which the project has lost: restore that backup and run 'skep compose up -d', or name another folder"
-                    )));
-                }
-            }
-            None => {}
+        match &previous {
+            Some(Manifest { project: other, .. }) if other != project => Err(plain(format!(
+                "{shown} has the backup of project {other}: name another folder"
+            ))),
+            None if folder.entries()?.iter().any(is_other) => Err(plain(format!(
+                "{shown} has other files: name a new folder, such as {shown}/{project}"
+            ))),
+            Some(_) | None => Ok((folder, previous)),
         }
-        folder.remove_other_archives()?;
-        let disk =
-            rustix::fs::fstatvfs(&folder.lock).map_err(|it| failed(&folder.path)(it.into()))?;
+    }
+
+    /// Begins a backup of about `bytes`, beside the previous one.
+    pub(super) fn begin(&mut self, bytes: u64) -> Result<(), CliError> {
+        let shown = self.path.display().to_string();
+        self.remove_other_archives()?;
+        let disk = rustix::fs::fstatvfs(&self.lock).map_err(|it| failed(&self.path)(it.into()))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if bytes > free {
             let [bytes, free] = [bytes, free].map(human_size_3);
@@ -172,17 +174,19 @@ impl BackupFolder {
             )));
         }
         let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S").to_string();
-        let name = (1..).map(|it| directory_name(&time, it)).find(|it| *it != folder.directory);
-        folder.directory = name.unwrap_or_default();
-        let directory = folder.path.join(&folder.directory);
-        private.create(&directory).map_err(failed(&directory))?;
-        folder.is_new = true;
+        let name = (1..)
+            .map(|it| directory_name(&time, it))
+            .find(|name| !name.eq_ignore_ascii_case(&self.directory));
+        self.directory = name.unwrap_or_default();
+        let directory = self.path.join(&self.directory);
+        DirBuilder::new().mode(0o700).create(&directory).map_err(failed(&directory))?;
+        self.is_new = true;
         if directory.metadata().is_ok_and(|it| it.mode() & 0o077 != 0) {
             error_line(&format!(
                 "WARNING: the file system of {shown} lets other users read the backup, with its passwords"
             ))?;
         }
-        Ok(folder)
+        Ok(())
     }
 
     fn entries(&self) -> Result<Vec<String>, CliError> {
@@ -192,9 +196,9 @@ impl BackupFolder {
 
     /// Removes those of earlier and of interrupted backups.
     fn remove_other_archives(&self) -> Result<(), CliError> {
-        for name in
-            self.entries()?.iter().filter(|it| is_directory_name(it) && **it != self.directory)
-        {
+        let is_other =
+            |name: &&String| is_directory_name(name) && !name.eq_ignore_ascii_case(&self.directory);
+        for name in self.entries()?.iter().filter(is_other) {
             let path = self.path.join(name);
             fs::remove_dir_all(&path).map_err(failed(&path))?;
         }
@@ -232,16 +236,19 @@ impl BackupFolder {
 
     /// Makes the new backup replace the previous one.
     pub(super) fn commit(mut self, manifest: Manifest) -> Result<(), CliError> {
-        let (directory, path) = (self.path.join(&self.directory), self.path.join(MANIFEST));
+        let (directory, path) = (self.path.join(&self.directory), find_entry(&self.path, MANIFEST));
         File::open(&directory)
             .and_then(|it| it.sync_all())
             .and_then(|()| self.lock.sync_all())
             .map_err(failed(&directory))?;
-        let (file, manifest) = (
-            AtomicFile::create(&path.to_string_lossy())?,
-            Manifest { directory: self.directory.clone(), ..manifest },
-        );
-        file.file().write_all(manifest.encode().as_bytes()).map_err(failed(&path))?;
+        let text = Manifest { directory: self.directory.clone(), ..manifest }.encode();
+        Manifest::decode(text.as_bytes()).map_err(|cause| {
+            plain(format!(
+                "no backup was written, because no restore could use its manifest: {cause}"
+            ))
+        })?;
+        let file = AtomicFile::create(&path.to_string_lossy())?;
+        file.file().write_all(text.as_bytes()).map_err(failed(&path))?;
         // After an error, either manifest may be in place.
         self.is_new = false;
         file.commit().and_then(|()| self.remove_other_archives())

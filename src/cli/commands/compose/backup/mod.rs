@@ -1,8 +1,12 @@
 //! `compose backup` and `compose restore`. `model::engine::project_backup` describes the format.
 //!
 //! ```text
-//! save             writes the archives, and stops and starts the services for `--stop`
+//! save             writes the archives
+//! options          finds the options of the last deploy
 //! content          decides what a backup contains
+//! unclaimed        finds the file's data that no service claims
+//! previous         refuses to replace a backup after an accident
+//! stop             stops and starts the services for `--stop`
 //! images           selects and exports its images
 //! folder           the backup's own folder
 //! restore          verifies a backup, asks, and imports its data
@@ -20,12 +24,16 @@ mod content;
 mod files;
 mod folder;
 mod images;
+mod options;
 mod overrides;
 mod owners;
+mod previous;
 mod restore;
 mod restored_images;
 mod save;
+mod stop;
 mod targets;
+mod unclaimed;
 
 use std::io;
 use std::path::Path;

@@ -7,29 +7,29 @@ use std::path::Path;
 use super::content::{Content, saved_service, source_of};
 use super::folder::{BackupFolder, absolute};
 use super::images::Images;
-use super::{failed, require_local};
+use super::previous::{Previous, unfinished_update};
+use super::{failed, options, require_local, stop, unclaimed};
 use crate::archive::{ArchiveError, Backup, copy_backup};
 use crate::base::escape;
 use crate::base::units::human_size_3;
 use crate::cli::args::compose_data::Backup as Args;
 use crate::cli::attach::signals;
 use crate::cli::client::{Payload, data};
-use crate::cli::commands::compose::lifecycle;
 use crate::cli::context::Context;
-use crate::cli::deploy::apply::{project_files, stop};
+use crate::cli::deploy::apply::project_files;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::cluster::older_disk;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::select::load_stack;
-use crate::cli::deploy::spec::{key_of, mounts};
+use crate::cli::deploy::spec::key_of;
 use crate::cli::error::{CliError, plain};
 use crate::cli::export_stream::ExportStream;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::standby::explain_left_out;
 use crate::compose::project::Project;
 use crate::model::engine::project_backup::{Manifest, SavedData};
-use crate::model::engine::service::Service;
+use crate::model::engine::swarm::Swarm;
 
 /// Says whether a signal has arrived.
 type Interrupt<'a> = &'a dyn Fn() -> bool;
@@ -53,24 +53,26 @@ pub(in crate::cli::commands::compose) fn run(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     require_local(ctx)?;
+    let files = &options::as_deployed(files, ctx)?;
     let (file, stack) = load_stack(files)?;
     let stored = project_files::collect(&file, files, &ctx.client);
-    let services = cluster::list(&ctx.client, "/services", &stack.name)?;
-    let mounted =
-        Vec::from_iter(stack.services.iter().flat_map(|it| mounts(&it.spec)).map(|it| &it.source));
     let project = Deployed {
         name: stack.name.clone(),
         file: Some(file),
         external_volumes: Vec::new(),
-        services,
+        services: cluster::list(&ctx.client, "/services", &stack.name)?,
         keys: Vec::new(),
     };
-    let (name, state) = (&project.name, project.client(&ctx.client).supported()?.state()?);
+    let (name, file) = (&project.name, project.file.as_ref().ok_or(CliError::Reported)?);
+    let record = project.client(&ctx.client).supported()?;
+    // A refusal must not keep the services stopped.
+    stop::start_after_interruption(&project, &mut ctx.for_progress())?;
+    let mut state = record.state()?;
     let removed = cluster::removed_services(&ctx.client, name)?;
     let specs = project.services.iter().map(|it| &it.spec).filter(|it| !it.kind().is_one_off());
-    let specs = specs.chain(removed.iter().filter(|it| project.selects(key_of(it))));
-    let services = Vec::from_iter(specs.map(saved_service));
-    if stored.files.is_empty() || (services.is_empty() && state.groups.is_empty()) {
+    let specs =
+        Vec::from_iter(specs.chain(removed.iter().filter(|it| project.selects(key_of(it)))));
+    if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
         return Err(plain(format!(
             "project {name} has not been deployed from a folder: run 'skep compose up -d' first"
         )));
@@ -80,76 +82,61 @@ pub(in crate::cli::commands::compose) fn run(
         return Err(plain(format!("no backup was written, because of {problem}")));
     }
     let target = absolute(&args.folder)?;
-    let mut content = Content::new(args, name, &stored, &state, &target, ctx)?;
-    let images = Images::select(&services, args.with_images, ctx)?;
-    content.bytes += images.bytes;
-    let is_lost = |name: &String| mounted.contains(&name) && content.lacks_volume(name);
-    let mut folder = BackupFolder::create(target.clone(), name, content.bytes, &is_lost)?;
-    content.warnings.iter().try_for_each(|it| ctx.print_error(&format!("WARNING: {it}")))?;
-    explain_left_out(&mut content.left_out.iter(), "backup", ctx)?;
+    let all_profiles = options::load_all_profiles(files);
+    let whole_file = all_profiles.as_ref().unwrap_or(file);
+    unclaimed::add(args, whole_file, &mut state, ctx)?;
+    let content = Content::new(args, name, &stored, &state, &target, ctx)?;
     let mut manifest = Manifest {
         project: name.clone(),
         created: jiff::Timestamp::now().strftime("%FT%TZ").to_string(),
         folder: stored.directory,
-        services,
+        services: specs.iter().copied().map(saved_service).collect(),
         is_folder_data: content.is_folder_data,
-        options: stored.options,
+        options: stored.options.clone(),
         left_out: content.left_out.clone(),
+        cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
         ..Manifest::default()
     };
+    let (mut folder, previous) = BackupFolder::create(target.clone(), name)?;
+    let previous = previous.filter(|_| !args.replace);
+    let previous = previous.map(|manifest| Previous::new(manifest, &folder, file, &content));
+    let update = unfinished_update(&specs);
+    if let Some(previous) = &previous {
+        let mut problems = previous.missing_data(&project, whole_file, &content);
+        problems.extend(update.iter().map(|problem| {
+            format!("{problem} ('skep compose -p {name} update' lists the choices)")
+        }));
+        previous.refuse(&problems, args, &target, &stored.options)?;
+    }
+    let images = Images::select(&manifest.services, args.with_images, ctx)?;
+    folder.begin(content.bytes + images.bytes)?;
+    for warning in content.warnings.iter().chain(&update) {
+        ctx.print_error(&format!("WARNING: {warning}"))?;
+    }
+    explain_left_out(&mut content.left_out.iter(), "backup", ctx)?;
     let progress = &mut ctx.for_progress();
     let saved = signals::deferred(|is_interrupted| {
         save_files(&content, &images, &mut folder, &mut manifest, is_interrupted, progress)?;
-        with_stopped(args.stop, &project, progress, &mut |ctx| {
-            let file = project.file.as_ref().ok_or(CliError::Reported)?;
+        let mut save = |ctx: &mut Context| {
             save_data(&content, file, &mut folder, &mut manifest, is_interrupted, ctx)
-        })
+        };
+        if args.stop {
+            stop::while_stopped(&project, progress, &mut save)
+        } else {
+            save(progress).map(Ok)
+        }
     });
     let started = saved.map_err(|it| {
         it.with_suffix("\nNo new backup was written, and a previous one is unchanged.")
     })?;
-    let bytes = manifest.archives().map(|it| it.bytes).sum();
+    if let Some(previous) = &previous {
+        let problems = previous.replaced_data(&manifest, &folder, &state);
+        previous.refuse(&problems, args, &target, &stored.options)?;
+    }
+    let size = human_size_3(manifest.archives().map(|it| it.bytes).sum());
     folder.commit(manifest)?;
-    ctx.print_line(&format!(
-        "Saved project {name} in {} ({})",
-        target.display(),
-        human_size_3(bytes)
-    ))?;
+    ctx.print_line(&format!("Saved project {name} in {} ({size})", target.display()))?;
     started
-}
-
-/// Calls `work` while the services are stopped if `stops`. The inner result is that of their start.
-fn with_stopped(
-    stops: bool,
-    project: &Deployed,
-    ctx: &mut Context,
-    work: &mut dyn FnMut(&mut Context) -> Result<(), CliError>,
-) -> Result<Result<(), CliError>, CliError> {
-    let tasks = cluster::tasks(&ctx.client, &project.name)?;
-    let is_active = |service: &&Service| {
-        let runs = tasks
-            .iter()
-            .any(|it| it.service_id == service.id && it.should_run() && !it.has_ended());
-        stops
-            && !service.spec.stopped
-            && !service.spec.kind().is_one_off()
-            && (runs || !service.spec.schedule.is_empty())
-    };
-    let active = Vec::from_iter(project.services.iter().filter(is_active));
-    if active.is_empty() {
-        return work(ctx).map(Ok);
-    }
-    signals::ignore_hangup()?;
-    let result = stop::stop(ctx, &project.name, active.clone(), None).and_then(|()| work(ctx));
-    let started = lifecycle::start_named(
-        project,
-        &active.iter().map(|it| it.spec.name.clone()).collect(),
-        ctx,
-    );
-    if let (Err(_), Err(error)) = (&result, &started) {
-        ctx.print_error(&format!("WARNING: {error}"))?;
-    }
-    result.map(|()| started)
 }
 
 fn announce(name: &str, ctx: &mut Context) -> Result<(), CliError> {
@@ -203,7 +190,7 @@ fn save_data(
             export.client.stream("GET", &data::export_path(&export.names), Payload::None)?.body;
         let bar = ProgressBar::new("Saving", None).quiet(!ctx.is_terminal);
         let mut stream =
-            ExportStream::new(Interruptible(body, is_interrupted), Some(export.bytes), bar);
+            Interruptible(ExportStream::new(body, Some(export.bytes), bar), is_interrupted);
         for name in &export.names {
             let archive = folder.add(name, &mut |output| {
                 copy_backup(&mut stream, output).map_err(|error| match error {

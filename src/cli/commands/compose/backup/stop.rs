@@ -1,0 +1,80 @@
+//! Stops the services for `compose backup --stop`, and starts them again.
+//!
+//! **Invariant:** the project's record names a service before the backup stops it. If the command
+//! dies, the cluster check reports that service, and the next backup starts it.
+
+use crate::base::collections::BTreeSet;
+use crate::cli::attach::signals;
+use crate::cli::client::data::feature_level;
+use crate::cli::commands::compose::lifecycle;
+use crate::cli::context::Context;
+use crate::cli::deploy::apply::stop;
+use crate::cli::deploy::cluster;
+use crate::cli::deploy::deployed::Deployed;
+use crate::cli::error::{CliError, plain};
+use crate::cli::update_lock::try_lock_backup;
+use crate::model::engine::project::ProjectChange;
+use crate::model::engine::service::Service;
+use crate::model::project_record::HISTORY_LEVEL;
+
+/// Starts the services that an interrupted backup has left stopped. A failure is only a warning,
+/// because the cluster check still reports them, and their data still needs its backup.
+pub(super) fn start_after_interruption(
+    project: &Deployed,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let Some(_lock) = try_lock_backup(&project.name, ctx)? else { return Ok(()) };
+    let names = BTreeSet::from_iter(project.client(&ctx.client).state()?.stopped_by_backup);
+    if names.is_empty() {
+        return Ok(());
+    }
+    ctx.print_error("WARNING: the last backup was interrupted, and has left services stopped")?;
+    lifecycle::start_named(project, &names, ctx)
+        .or_else(|error| ctx.print_error(&format!("WARNING: {error}")))
+}
+
+/// Calls `work` while the services are stopped. The inner result is that of their start.
+pub(super) fn while_stopped(
+    project: &Deployed,
+    ctx: &mut Context,
+    work: &mut dyn FnMut(&mut Context) -> Result<(), CliError>,
+) -> Result<Result<(), CliError>, CliError> {
+    let name = &project.name;
+    let _lock = try_lock_backup(name, ctx)?.ok_or_else(|| {
+        plain(format!("another backup has stopped project {name}: wait until it ends"))
+    })?;
+    let services: Vec<Service> = cluster::list(&ctx.client, "/services", name)?;
+    let tasks = cluster::tasks(&ctx.client, name)?;
+    let is_active = |service: &&Service| {
+        let mut own = tasks.iter().filter(|task| task.service_id == service.id);
+        let runs = own.any(|task| task.should_run() && !task.has_ended());
+        !service.spec.stopped
+            && !service.spec.kind().is_one_off()
+            && (runs || !service.spec.schedule.is_empty())
+    };
+    let active = Vec::from_iter(services.iter().filter(is_active));
+    if active.is_empty() {
+        return work(ctx).map(Ok);
+    }
+    if feature_level(&ctx.client)? < HISTORY_LEVEL {
+        ctx.print_error(&format!(
+            "WARNING: below feature level {HISTORY_LEVEL}, a power cut during this backup leaves the \
+             services stopped: see 'skep help upgrading'"
+        ))?;
+    }
+    let record = project.client(&ctx.client);
+    let mut names = BTreeSet::from_iter(active.iter().map(|service| service.spec.name.clone()));
+    names.extend(record.state()?.stopped_by_backup);
+    let set_stopped = |names: Vec<String>| {
+        record.change(&ProjectChange { stopped_by_backup: Some(names), ..<_>::default() })
+    };
+    set_stopped(names.iter().cloned().collect())?;
+    signals::ignore_hangup()?;
+    let result = stop::stop(ctx, name, active, None).and_then(|()| work(ctx));
+    let started =
+        lifecycle::start_named(project, &names, ctx).and_then(|()| set_stopped(Vec::new()));
+    if let (Err(_), Err(error)) = (&result, &started) {
+        ctx.print_error(&format!("WARNING: {error}"))?;
+    }
+    result.map(|()| started)
+}

@@ -1,0 +1,97 @@
+//! Finds the data that the file mounts, but that no service claims: a bind after `compose run`, or a
+//! restored volume of an inactive profile.
+//!
+//! The backup saves the project's own volumes. Any other data may be large and belong to a service
+//! that has never run, so the backup names it, and saves it with `--include`.
+
+use super::content::{file_mounts, volume_names};
+use crate::base::escape;
+use crate::cli::args::compose_data::Backup as Args;
+use crate::cli::client::{data, encode};
+use crate::cli::commands::standby::normalize;
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::compose::project::Project;
+use crate::model::engine::node::Node;
+use crate::model::engine::project::{LeftOut, ProjectGroup, ProjectState};
+use crate::model::engine::volume::Volume;
+use crate::model::host_path::may_hold_data;
+use crate::model::local_data::{contains, overlaps};
+use crate::model::volume::is_bind;
+
+/// Adds that data to the groups of `state`, or to what is left out. `file` has all profiles.
+pub(super) fn add(
+    args: &Args,
+    file: &Project,
+    state: &mut ProjectState,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let names = candidates(file, state);
+    if names.is_empty() {
+        return Ok(());
+    }
+    let folder = file.directory.to_string_lossy();
+    let own_prefix = format!("{}_", file.root.str_at("name").unwrap_or_default());
+    let nodes: Vec<Node> = ctx.client.get("/nodes")?;
+    let own_node = ctx.client.brief_info()?.swarm.node_id;
+    for (name, statuses) in data::inspect(&ctx.client, &nodes, &names, false) {
+        let status_on = |node: &Node| statuses.get(&node.id).and_then(Option::as_ref);
+        let is_holder = |node: &&Node| {
+            status_on(node).is_some_and(|status| {
+                if is_bind(&name) { status.has_content } else { status.exists }
+            })
+        };
+        let is_wanted = name.starts_with(&own_prefix)
+            || args.include.iter().any(|included| normalize(included) == name);
+        let reason = match Vec::from_iter(nodes.iter().filter(is_holder))[..] {
+            [] if nodes.iter().all(|node| status_on(node).is_some()) => continue,
+            [] => {
+                let warning = format!("WARNING: a node that does not respond may have {name}");
+                ctx.print_error(&escape::single_line(&warning))?;
+                continue;
+            }
+            // The archive of the folder has it.
+            [node] if node.id == own_node && contains(&folder, &name) => continue,
+            [node] if is_wanted => {
+                state.groups.push(group_of(name, node, ctx)?);
+                continue;
+            }
+            [_] => "no deployed service uses it; --include saves it",
+            _ => "no service claims it, and it is on several nodes or on the network",
+        };
+        if contains(&folder, &name) {
+            let warning = format!("WARNING: the backup has {name} only as it is here: {reason}");
+            ctx.print_error(&escape::single_line(&warning))?;
+        } else {
+            state.unclaimed.push(LeftOut { name, reason: reason.to_owned() });
+        }
+    }
+    Ok(())
+}
+
+/// The file's volumes and writable binds that `state` does not mention.
+fn candidates(file: &Project, state: &ProjectState) -> Vec<String> {
+    let writable = file_mounts(file, "bind").filter(|mount| mount.get("read_only").is_none());
+    let paths = writable.filter_map(|mount| Some(file.resolve(mount.str_at("source")?)));
+    let paths = paths.filter(|path| !file.directory.starts_with(path));
+    let mut names = Vec::from_iter(paths.map(|path| path.display().to_string()));
+    names.retain(|path| may_hold_data(path));
+    names.extend(volume_names(file).map(str::to_owned));
+    let claimed = state.groups.iter().flat_map(|group| &group.data);
+    let known = Vec::from_iter(claimed.chain(state.unclaimed.iter().map(|other| &other.name)));
+    names.retain(|name| !known.iter().any(|other| overlaps(other, name)));
+    names
+}
+
+fn group_of(name: String, node: &Node, ctx: &Context) -> Result<ProjectGroup, CliError> {
+    let volume =
+        || ctx.client.on_node(&node.id).get::<Volume>(&format!("/volumes/{}", encode(&name)));
+    let has_options = !is_bind(&name) && !volume()?.options.is_empty();
+    Ok(ProjectGroup {
+        node_id: node.id.clone(),
+        node_name: node.description.hostname.clone(),
+        with_options: Vec::from_iter(has_options.then(|| name.clone())),
+        data: vec![name],
+        ..ProjectGroup::default()
+    })
+}

@@ -1,0 +1,30 @@
+//! Marks the data on which a task starts afresh. `archive::origin` describes the mark.
+
+use super::{Volumes, has_options};
+use crate::archive::origin::renew_if_empty;
+use crate::host::runtime::error::IoContext;
+use crate::host::runtime::fs_timeout;
+use crate::model::service::Mount;
+
+impl Volumes {
+    /// Renews the origin of a task's empty volumes, and of the empty bind sources that it claims and
+    /// may write. Call this before the volumes get the image's files. A failure does not stop the task.
+    pub(in crate::host::runtime) fn renew_origins(
+        &self,
+        volumes: &[String],
+        mounts: &[Mount],
+        claimed_binds: &[String],
+    ) {
+        for name in volumes.iter().filter(|name| !has_options(&self.root.join(name))) {
+            let path = self.data_dir(name);
+            log_err_chain!(warn, renew_if_empty(&path).context("set the origin of", &path));
+        }
+        let writable = mounts.iter().filter(|mount| !mount.read_only).filter_map(Mount::host_path);
+        for name in writable.filter(|name| claimed_binds.contains(name)) {
+            let renewed = fs_timeout::access(&name, |path| {
+                renew_if_empty(path).context("set the origin of", path)
+            });
+            log_err_chain!(warn, renewed);
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! `compose backup` never destroys the last good backup, and is never refused in ordinary life.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::KINDS;
+use super::fixture::{PI1, PI2, Site};
+use super::project_commands::assert_has;
+use crate::node::{CommandOutput, remedies, run_checked};
+
+const BACKUP: &str = "compose backup ../backup";
+
+/// The paths and contents of all files in the backup's folder.
+fn snapshot(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let found = run_checked(Command::new("find").arg(folder).args(["-type", "f"])).stdout;
+    let mut paths = Vec::from_iter(str::from_utf8(&found).unwrap().lines().map(PathBuf::from));
+    paths.sort();
+    paths.into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+/// Runs the backup on two nights. Both must refuse, and change nothing. Returns the error.
+#[track_caller]
+fn assert_refused(site: &Site, texts: &[&str]) -> String {
+    let folder = site.path(PI1, "~/backup");
+    let before = snapshot(&folder);
+    let errors = [site.fails(BACKUP), site.fails(BACKUP)];
+    errors.iter().for_each(|error| assert_has(error, texts));
+    assert!(snapshot(&folder) == before, "a refused backup has changed its folder");
+    errors[1].clone()
+}
+
+/// Runs the three printed commands that return to the backup.
+fn restore_as_printed(site: &Site, refusal: &str) {
+    let commands = remedies(refusal).skip_while(|command| !command.ends_with(" down"));
+    let commands = Vec::from_iter(commands.take(3));
+    assert_eq!(commands.len(), 3, "{refusal}");
+    commands.into_iter().for_each(|command| _ = site.run(command));
+}
+
+/// Runs the printed backup command that has this text.
+fn save_as_printed(site: &Site, refusal: &str, text: &str) {
+    site.run(remedies(refusal).find(|command| command.contains(text)).expect(refusal));
+}
+
+/// A project whose service initializes its empty bind `./data`, as a database does.
+fn database_in_bind(mounts: &str) -> Site {
+    let site = Site::new(1);
+    let script = "test -e /data/rows || printf new >/data/rows; exec sleep 1000";
+    site.compose_file(&[format!(
+        "db: image: plain, volumes: [{mounts}], command: [sh, -c, '{script}']"
+    )]);
+    start_database(&site, "compose up -d");
+    site.put(PI1, "~/app/data/rows", "old");
+    site
+}
+
+fn start_database(site: &Site, line: &str) {
+    site.run(line);
+    let rows = site.path(PI1, "~/app/data/rows");
+    site.node().wait("the database", || rows.exists().then_some(()));
+}
+
+#[test]
+fn recreated_data_of_every_kind_does_not_replace_the_backup() {
+    let site = Site::with_all_kinds(1);
+    site.run(BACKUP);
+    site.run("compose down --volumes");
+    assert_refused(&site, &["volume data, which the project has lost", "app_image_data_1, which"]);
+    for bind in ["~/app/data", "~/files"] {
+        fs::remove_dir_all(site.path(PI1, bind)).unwrap();
+    }
+    site.run("compose up -d");
+    site.write_all(PI1, "later");
+    let recreated = ["volume data", "app_image_data_1", "./data", "/files"]
+        .map(|name| format!("{name}, which has been recreated"));
+    let refusal = assert_refused(&site, &recreated.each_ref().map(String::as_str));
+
+    save_as_printed(&site, &refusal, "backup-2");
+    restore_as_printed(&site, &refusal);
+    site.assert_all_serve(PI1, "first");
+    site.run(BACKUP);
+    assert_has(&site.fails("compose backup ../backup-2"), &["has been recreated"]);
+}
+
+#[test]
+fn an_emptied_bind_does_not_replace_the_backup_until_the_user_says_so() {
+    let site = database_in_bind("'./data:/data'");
+    site.put(PI1, "~/app/data/.settings", "hidden files outlast 'rm -r data/*'");
+    site.run(BACKUP);
+    fs::remove_file(site.path(PI1, "~/app/data/rows")).unwrap();
+    assert_refused(&site, &["./data, which is empty now"]);
+    start_database(&site, "compose restart");
+    let refusal = assert_refused(&site, &["./data, which has been recreated"]);
+    save_as_printed(&site, &refusal, "--replace");
+    site.run(BACKUP);
+}
+
+#[test]
+fn a_recreated_bind_inside_another_does_not_replace_the_backup() {
+    let site = database_in_bind("'.:/app', './data:/data'");
+    site.run(BACKUP);
+    site.run("compose stop");
+    fs::remove_file(site.path(PI1, "~/app/data/rows")).unwrap();
+    start_database(&site, "compose start");
+    let refusal = assert_refused(&site, &["./data, which has been recreated"]);
+    restore_as_printed(&site, &refusal);
+    assert_eq!(site.read("db", "/data/rows"), "old");
+    site.run(BACKUP);
+}
+
+/// The data has never been empty, so it has no origin, like all data from release 0.9.0.
+fn site_with_existing_data(rows: &str) -> Site {
+    let site = Site::new(1);
+    site.put(PI1, "~/app/data/rows", rows);
+    site.compose_file(&["db: image: plain, volumes: ['./data:/data']"]);
+    site.run("compose up -d");
+    site
+}
+
+#[test]
+fn data_without_an_origin_is_protected_too() {
+    let rows = "row\n".repeat(50_000);
+    let site = site_with_existing_data(&rows);
+    site.run(BACKUP);
+    site.put(PI1, "~/app/data/rows", "none");
+    assert_refused(&site, &["./data, which has shrunk from"]);
+    fs::remove_file(site.path(PI1, "~/app/data/rows")).unwrap();
+    site.run("compose restart");
+    site.put(PI1, "~/app/data/rows", &rows.replace("row", "new"));
+    let refusal = assert_refused(&site, &["./data, which has been recreated"]);
+    restore_as_printed(&site, &refusal);
+    assert!(site.read("db", "/data/rows") == rows);
+    site.run(BACKUP);
+}
+
+#[test]
+fn a_fresh_cluster_replaces_the_backup_only_after_its_restore() {
+    let old = site_with_existing_data("old");
+    old.run(BACKUP);
+    let fresh = site_with_existing_data("new");
+    let copy = fresh.path(PI1, "~/backup");
+    run_checked(Command::new("cp").arg("-a").arg(old.path(PI1, "~/backup")).arg(copy));
+    let refusal = assert_refused(&fresh, &["./data, which was not restored on this new cluster"]);
+    restore_as_printed(&fresh, &refusal);
+    assert_eq!(fresh.read("db", "/data/rows"), "old");
+    fresh.run(BACKUP);
+}
+
+#[test]
+fn moves_switchovers_and_takeovers_are_no_accidents() {
+    let mut site = Site::with_all_kinds(2);
+    site.run(BACKUP);
+    site.run("compose move pi2");
+    site.write_all(PI2, "moved");
+    site.run(BACKUP);
+    site.promote_second();
+    site.run("compose standby add --interval 1s");
+    site.run("compose move pi1");
+    site.write_all(PI1, "switched");
+    site.run(BACKUP);
+
+    site.node().wait("a working standby", || site.problems().is_empty().then_some(()));
+    let mut copy = Command::new("cp");
+    run_checked(copy.arg("-a").arg(site.path(PI1, "~/backup")).arg(site.path(PI2, "~/backup")));
+    site.lose(PI1);
+    site.run("takeover --force");
+    site.run("compose checkout --force app");
+    KINDS.iter().for_each(|kind| site.wait_on(kind.service, PI2));
+    site.run(BACKUP);
+}
+
+#[test]
+fn new_and_dropped_volumes_are_no_accidents() {
+    let site = Site::new(1);
+    site.compose_file(&["db: image: plain, volumes: ['data:/data', 'logs:/logs', 'cache:/run']"]);
+    site.run("compose up -d");
+    site.run("compose exec -T db sh -c 'echo 1 | tee /data/rows /logs/log /run/db.pid'");
+    site.run(BACKUP);
+    site.run("compose down");
+    site.run("volume rm app_logs app_cache");
+    site.compose_file(&["db: image: plain, volumes: ['data:/data', 'dta:/new', 'cache:/run']"]);
+    site.run("compose up -d");
+    site.run(BACKUP);
+    site.run("compose exec -T db sh -c 'echo 1 >/new/rows'");
+    site.run("compose restart");
+    site.run(BACKUP);
+}
+
+#[test]
+fn an_unfinished_update_keeps_the_backup_and_fails_the_check_also_after_down() {
+    let site = database_in_bind("'./data:/data'");
+    site.run(BACKUP);
+    let image = site.node().api("/services/app_db")["Spec"]["TaskTemplate"]["ContainerSpec"].take();
+    let label = format!("skep.update.previous-image={}", image["Image"].as_str().unwrap());
+    let interrupt_update = || {
+        site.run(&format!("service update -d --label-add {label} app_db"));
+        assert_refused(&site, &["the update of db is unfinished"]);
+        site.run("compose down");
+        assert_has(&site.problems(), &["is down, and the update of app_db is unfinished"]);
+        assert_refused(&site, &["the update of db is unfinished"])
+    };
+    let refusal = interrupt_update();
+    assert_has(&site.run("compose backup ../other").err, &["WARNING: the update of db"]);
+    restore_as_printed(&site, &refusal);
+    assert_eq!(site.problems(), "");
+    site.run(BACKUP);
+
+    interrupt_update();
+    let problem = site.problems();
+    site.run(remedies(&problem).find(|command| command.ends_with("create")).unwrap());
+    assert_eq!(site.problems(), "");
+    site.run("compose down");
+    site.run(remedies(&problem).find(|command| command.ends_with("--volumes")).unwrap());
+    assert_eq!(site.problems(), "");
+}
+
+#[test]
+fn an_interrupted_restore_keeps_the_backup_and_fails_the_check() {
+    let site = Site::with_all_kinds(1);
+    site.run(BACKUP);
+    site.run("compose down");
+    // No import replaces a volume that is a symbolic link.
+    let interrupt_restore = || {
+        let (volume, moved) = (site.path(PI1, "app_data"), site.path(PI1, "~/moved"));
+        fs::rename(&volume, &moved).unwrap();
+        std::os::unix::fs::symlink(&moved, &volume).unwrap();
+        site.fails("compose restore --force ../backup");
+        fs::remove_file(&volume).unwrap();
+        fs::rename(&moved, &volume).unwrap();
+        assert_refused(&site, &["the restore of project app has not ended"]);
+        site.problems()
+    };
+    site.follow(&interrupt_restore(), "compose -p app restore");
+    assert_eq!(site.problems(), "");
+    site.run(BACKUP);
+
+    let problem = interrupt_restore();
+    site.run(remedies(&problem).find(|command| command.ends_with("--volumes")).unwrap());
+    assert_eq!(site.problems(), "");
+    assert_refused(&site, &["which the project has lost"]);
+}
+
+#[test]
+fn no_archive_is_written_below_a_disk_that_is_not_mounted() {
+    let site = database_in_bind("'./data:/data'");
+    let (point, fstab) = (site.path(PI1, "~/usb"), site.path(PI1, "~/fstab"));
+    fs::create_dir(&point).unwrap();
+    std::os::unix::fs::symlink(&point, site.path(PI1, "~/link")).unwrap();
+    fs::write(&fstab, format!("/dev/sdz1 {} ext4 nofail 0 2\n", point.display())).unwrap();
+    let run = |line: &str| {
+        let mut command = site.node().command(&site.node().program);
+        command.args(line.split(' ')).env("LIBMOUNT_FSTAB", &fstab);
+        CommandOutput::from_output(command.output().unwrap())
+    };
+    let commands = ["compose backup", "volume export ./data -o", "backup", "image save plain -o"];
+    for command in commands {
+        for folder in [point.to_str().unwrap(), "../link"] {
+            let refusal = run(&format!("{command} {folder}/copy"));
+            assert_eq!(refusal.code, 1, "{command}: {refusal:?}");
+            assert_has(&refusal.err, &["usb is in /etc/fstab but not mounted"]);
+        }
+    }
+    assert_eq!(fs::read_dir(&point).unwrap().count(), 0);
+    assert_eq!(run(BACKUP).code, 0);
+}
+
+/// Starts `backup --stop`, and returns once the service has begun to stop. It exits when `go` exists.
+fn begin_stopping_backup(site: &Site) -> Child {
+    let wait_for = |name: &str| {
+        let path = site.path(PI1, "~/app/data").join(name);
+        site.node().wait(name, || fs::remove_file(&path).ok());
+    };
+    wait_for("ready");
+    let mut command = site.node().command(&site.node().program);
+    command.args(["compose", "backup", "--stop", "../backup"]).stderr(Stdio::piped());
+    let backup = command.spawn().unwrap();
+    wait_for("stopping");
+    backup
+}
+
+fn site_that_stops_slowly() -> Site {
+    let site = Site::new(1);
+    let script = "trap \"touch /data/stopping; until rm /data/go; do sleep 0.1; done; exit\" TERM; \
+                  touch /data/ready; sleep 9999 & wait";
+    let keys = "image: plain, stop_signal: SIGTERM, volumes: ['./data:/data']";
+    site.compose_file(&[
+        format!("db: {keys}, command: [sh, -c, '{script}']"),
+        "idle: image: plain".to_owned(),
+    ]);
+    site.put(PI1, "~/app/data/rows", "first");
+    site.run("compose up -d");
+    site.run("compose stop idle");
+    site
+}
+
+#[test]
+fn services_that_a_killed_backup_has_stopped_fail_the_check_until_they_start() {
+    let site = site_that_stops_slowly();
+    let kill_backup = || {
+        let mut backup = begin_stopping_backup(&site);
+        assert_eq!(site.problems(), "", "a running backup is no problem");
+        backup.kill().unwrap();
+        backup.wait().unwrap();
+        site.put(PI1, "~/app/data/go", "");
+        site.wait_for_output("compose ps --services --status running -q", "");
+        assert_has(&site.problems(), &["a backup has stopped db, and has not ended"]);
+    };
+    kill_backup();
+    site.run(BACKUP);
+    assert_eq!(site.run("compose ps --services").out, "db\n");
+    assert_eq!(site.problems(), "");
+
+    kill_backup();
+    site.follow(&site.problems(), "compose -p app start");
+    assert_eq!(site.run("compose ps --services").out, "db\n");
+    assert_eq!(site.problems(), "");
+    site.put(PI1, "~/app/data/go", "");
+    site.run("compose stop -t 0");
+    assert_eq!(site.problems(), "", "the user's own stop is no problem");
+    site.run(BACKUP);
+    assert_eq!(site.run("compose ps --services").out.trim(), "");
+}
+
+#[test]
+fn ctrl_c_says_that_the_backup_was_interrupted() {
+    let site = site_that_stops_slowly();
+    let backup = begin_stopping_backup(&site);
+    kill(Pid::from_raw(backup.id().cast_signed()), Signal::SIGINT).unwrap();
+    site.put(PI1, "~/app/data/go", "");
+    let errors = String::from_utf8(backup.wait_with_output().unwrap().stderr).unwrap();
+    assert_has(&errors, &["./data: the backup was interrupted", "No new backup was written"]);
+    assert_eq!(site.run("compose ps --services").out, "db\n");
+}
