@@ -174,6 +174,34 @@ fn moves_switchovers_and_takeovers_are_no_accidents() {
 }
 
 #[test]
+fn a_restore_point_from_before_the_accident_ends_the_refusal() {
+    let site = Site::with_all_kinds(2);
+    site.run("compose standby add --interval 1h");
+    site.run(BACKUP);
+    let points = site.run("volume history -q app_data").out;
+    site.run_for_all("compose exec -T SERVICE busybox rm /data/rows");
+    site.run("compose restart");
+    site.write_all(PI1, "later");
+    assert_refused(&site, &["volume data, which has been recreated"]);
+    let point = points.lines().next().unwrap();
+    site.run(&format!("volume restore --force --at {point} app_data"));
+    site.assert_all_serve(PI1, "first");
+    site.run(BACKUP);
+}
+
+#[test]
+fn a_bind_inside_the_mounted_folder_keeps_its_origin_in_a_move() {
+    let site = Site::new(2);
+    site.compose_file(&["db: image: plain, volumes: ['.:/app', './data:/data']"]);
+    site.run("compose up -d");
+    site.run("compose exec -T db sh -c 'printf first >/data/rows'");
+    site.run(BACKUP);
+    site.run("compose move pi2");
+    site.run("compose move pi1");
+    site.run(BACKUP);
+}
+
+#[test]
 fn new_and_dropped_volumes_are_no_accidents() {
     let site = Site::new(1);
     site.compose_file(&["db: image: plain, volumes: ['data:/data', 'logs:/logs', 'cache:/run']"]);
