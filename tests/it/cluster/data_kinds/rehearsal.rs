@@ -116,6 +116,11 @@ fn a_rehearsal_of_a_project_with_a_fixed_name_needs_another_name() {
     assert_eq!(original_state(&site), before);
 
     fs::rename(site.path(PI1, "~/app"), site.path(PI1, "~/old")).unwrap();
+    change_to(&mut site, "again");
+    site.run("compose -p again restore --force ../backup");
+    for name in ["fixed", "~/absolute"] {
+        assert_eq!(fs::read_to_string(site.path(PI1, name).join("rows")).unwrap(), "second");
+    }
     change_to(&mut site, "app");
     site.run("compose restore --force ../backup");
     site.run("compose up -d");

@@ -1,7 +1,7 @@
 //! Finds the folders, volumes and binds that belong to other projects than the one being restored.
 //!
 //! The *original* is the project of which the backup was made, if the restore has another name. It
-//! counts while it has services or a folder, so also while it is stopped or down.
+//! counts if this cluster has ever deployed it, so also while it is down or its folder is missing.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ impl Foreign {
 }
 
 pub(super) struct Owners {
-    /// The original still exists in this cluster.
+    /// This cluster knows the original.
     pub has_original: bool,
     pub foreign: Vec<Foreign>,
     /// The copies that the restored project has claimed.
@@ -54,14 +54,16 @@ impl Owners {
             BTreeSet::from_iter(cluster.services.iter().filter_map(|it| stack_of(&it.spec.labels)));
         let mut projects = deployed.clone();
         projects.extend([project, manifest.project.as_str()]);
+        let folders_of =
+            |name: &str| ProjectClient::new(client, name, &[]).state().map(|state| state.folders);
         let mut owners = Self {
             has_original: false,
             foreign: Vec::new(),
             own: Vec::new(),
-            own_folders: existing_folders(project, cluster, client)?,
+            own_folders: existing(folders_of(project)?, cluster, client),
         };
         for other in projects.iter().filter(|other| **other != project) {
-            let folders = existing_folders(other, cluster, client)?;
+            let folders = folders_of(other)?;
             if *other == manifest.project && (deployed.contains(other) || !folders.is_empty()) {
                 owners.has_original = true;
                 let saved = manifest.data.iter().map(|data| &data.archive.name);
@@ -69,7 +71,7 @@ impl Owners {
                     owners.add(name, format!("project {other}"), true);
                 }
             }
-            for folder in folders {
+            for folder in existing(folders, cluster, client) {
                 owners.add(&folder.path, format!("project {other}"), true);
             }
         }
@@ -77,7 +79,6 @@ impl Owners {
             for service in copy.claimed_by.iter().chain(&copy.services) {
                 match project_of(service, &projects, cluster) {
                     Some(owner) if owner == project => owners.own.push(copy.clone()),
-                    Some(owner) if owner == manifest.project && !owners.has_original => {}
                     Some(owner) => {
                         owners.add(
                             &copy.name,
@@ -121,13 +122,12 @@ fn project_of<'a>(
     matching.max_by_key(|project| project.len()).copied()
 }
 
-/// The folders in a project's record that have files. One on a node that is down does not count.
-fn existing_folders(
-    project: &str,
+/// The folders that have files. One on a node that is down does not count.
+fn existing(
+    mut folders: Vec<ProjectFolder>,
     cluster: &Cluster,
     client: &Client,
-) -> Result<Vec<ProjectFolder>, CliError> {
-    let mut folders = ProjectClient::new(client, project, &[]).state()?.folders;
+) -> Vec<ProjectFolder> {
     let paths = Vec::from_iter(folders.iter().map(|folder| folder.path.clone()));
     let statuses = data::inspect(client, &cluster.nodes, &paths, false);
     folders.retain(|folder| {
@@ -138,5 +138,5 @@ fn existing_folders(
             status.and_then(Option::as_ref).is_some_and(|status| status.has_content)
         })
     });
-    Ok(folders)
+    folders
 }

@@ -20,17 +20,17 @@ use crate::cli::client::{Client, Payload, data, encode};
 use crate::cli::commands::standby::ask;
 use crate::cli::commands::volume_archive;
 use crate::cli::context::Context;
+use crate::cli::deploy::apply::bind_copy::BindCopy;
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::spec::stack_of;
 use crate::cli::error::{CliError, plain};
-use crate::cli::export_stream::ExportStream;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::standby::explain_left_out;
 use crate::compose::project::Project;
 use crate::model::engine::project::ProjectChange;
 use crate::model::engine::project_backup::Manifest;
-use crate::model::engine::volume::{ClusterVolume, DataStatus};
+use crate::model::engine::volume::ClusterVolume;
 use crate::model::local_data::overlaps;
 use crate::model::volume::{argument, is_bind};
 
@@ -258,11 +258,8 @@ fn changed_configuration<'a>(
     staged: &Staged,
     imports: &[Import<'_>],
 ) -> Vec<&'a ClusterVolume> {
-    let digest = |node: &Client, path: &str| {
-        let status =
-            node.get::<DataStatus>(&format!("/skep/data?version=true&name={}", encode(path)));
-        Some(status.ok()?.version?.digest)
-    };
+    let digest =
+        |node: &Client, path: &str| Some(BindCopy::fetch(node, path).ok()?.status.version?.digest);
     let differs = |copy: &ClusterVolume| {
         let unpacked = staged.mounted_source(Path::new(&copy.name))?;
         let restored = digest(targets.client, &unpacked.to_string_lossy())?;
@@ -380,11 +377,9 @@ fn import(
 fn send_configuration(copy: &ClusterVolume, ctx: &mut Context) -> Result<(), CliError> {
     let ClusterVolume { name, node_id, node_name, .. } = copy;
     ctx.print_line(&format!("Restoring {} on {node_name}", escape::single_line(name)))?;
-    let route = format!("/skep/volumes/{}/archive", encode(name));
-    let body = ctx.client.stream("GET", &format!("{route}?noPause=true"), Payload::None)?.body;
-    let mut reader = ExportStream::new(body, None, ProgressBar::new("Restoring", None));
-    let payload = Payload::Tar { reader: &mut reader, source_name: name };
-    ctx.client.on_node(node_id).stream("PUT", &format!("{route}?update=true"), payload).map(drop)
+    let restored = BindCopy::fetch(&ctx.client, name)?;
+    restored.send(&BindCopy::fetch(&ctx.client.on_node(node_id), name)?, None)?;
+    restored.record_baseline()
 }
 
 /// Gives up the other nodes' copies, which may have newer generations.
