@@ -65,8 +65,10 @@ check_strict() {
   WAIT_SECONDS=120 POLL_SECONDS=2 poll is_all_well || die "all is well, but the strict check reports: $problems"
 }
 
+has_unfinished_update() { [[ $(api_of "$home" /services | jq 'map(.Spec)') = *skep.update.previous-image* ]]; }
+
 check_interruption_is_reported() {
-  [[ $(api_of "$home" /services | jq 'map(.Spec)') = *skep.update.previous-image* ]] || return 0
+  has_unfinished_update || return 0
   ! user 'skep check --cluster --strict' || die "the strict check passes after an interrupted update"
   WAIT_SECONDS=120 POLL_SECONDS=2 poll reports_unfinished || die "the strict check reports no unfinished update: $problems"
 }
@@ -81,5 +83,6 @@ check_all() {
   check_service
   [ "$state" != running ] || check_data
   check_files
+  check_backup
   check_strict
 }

@@ -1,6 +1,7 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # The files of the walk share their variables.
-# The project ~/shop, its registry and its client. `db` keeps rows in ./data, `proxy` has only a
-# configuration file, and `web` has no data. It reads a USB disk, which both boards share.
+# The project ~/shop, its registry and its client. `db` keeps rows in ./data and has a volume,
+# `proxy` has only a configuration file, and `web` has no data.
+# It reads a USB disk, which both boards share.
 
 need_registry
 need_packages dnsmasq:dnsmasq-base
@@ -17,8 +18,6 @@ state=running serving=1 edit=0 edited_at=0 home=1 holder=1
 published=0 is_published_broken=false
 # The boards that have the user's folder.
 folders=([1]=1)
-# What the last backup on each board has: its version, its edit and its time.
-backups=()
 
 # The switch also serves as the router's name server, which the strict check asks.
 start_router() {
@@ -65,12 +64,13 @@ chore() { user "$1" || die "'$1' has failed on pi$home: $output"; }
 
 write_files() {
   chore "echo $edit | tee app.conf >Caddyfile; cat >compose.yaml <<YAML
+volumes: {uploads: }
 services:
   db:
     image: &image $registry/app
     restart: unless-stopped
     environment: {EDIT: $edit}
-    volumes: [./data:/data, ./app.conf:/app.conf:ro]
+    volumes: [./data:/data, uploads:/uploads, ./app.conf:/app.conf:ro]
     ports: [8081:80]
   web:
     image: *image
@@ -91,7 +91,7 @@ sync . app.conf Caddyfile compose.yaml"
 
 mount_usb() { mount -t tmpfs usb "$usb"; }
 
-stop_services() { umount "$usb"; }
+stop_services() { umount --quiet "$usb" ${backup_disk:+"$backup_disk"}; }
 
 # Starts the boards, and deploys the project with its standby.   usage: start_project LOG_FILE
 start_project() {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Walks at random through a user's chores and single accidents on two emulated boards, while a client
-# writes rows. steps.sh has the steps, and checks.sh what must hold after each.
+# writes rows. steps.sh and backups.sh have the steps, and checks.sh what must hold after each.
 #   usage: sudo tests/long/walk/run.sh [STEP…]
 # Without arguments, it takes STEPS steps (default 200) that depend only on SEED (default: a new one).
 # SKEP names a binary instead of a release build. The output of all commands is in target/long/walk.log.
@@ -11,6 +11,7 @@ set -euo pipefail
 . tests/lib/registry.sh
 . tests/long/walk/project.sh
 . tests/long/walk/steps.sh
+. tests/long/walk/backups.sh
 . tests/long/walk/checks.sh
 isolate "$@"
 
@@ -20,6 +21,7 @@ RANDOM=$seed
 
 start_project "$top/target/long/walk.log"
 start_client
+start_backups
 
 count=${STEPS:-200}
 [ $# = 0 ] || count=$#

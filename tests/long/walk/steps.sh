@@ -1,15 +1,17 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # The files of the walk share their variables.
 # The steps of the walk. Each sets what the checks expect afterwards. To recover, a step may run only
 # the user's nightly update, and commands that skep has printed or that the manual names.
+# backups.sh has the steps about backups.
 
 # The steps that are possible in each state of the project. A repeated name is more likely.
 declare -A steps=(
   [running]="up down down stop edit good_update good_update bad_update bad_update prune move reboot power_cut
     interrupted_update power_cut_in_update takeover move_project move_project interrupted_move backup backup
-    restore unpack rename other_folder standby_again
+    restore rehearsal down_volumes failed_migration backup_disk_missing power_cut_in_backup
+    unpack rename other_folder standby_again
     local_stop other_board_stays_off usb_disk old_card"
-  [stopped]="up start start down edit prune reboot power_cut move_project"
-  [down]="up up pull_and_up edit prune reboot power_cut move_project"
+  [stopped]="up start start down edit prune reboot power_cut move_project backup rehearsal"
+  [down]="up up pull_and_up edit prune reboot power_cut move_project backup rehearsal restore"
 )
 
 nightly='skep compose update --restore-data --monitor 2'
@@ -85,27 +87,6 @@ step_interrupted_move() {
 }
 
 step_standby_again() { chore "skep compose standby rm --force && $add_standby"; }
-
-step_backup() {
-  local flag=
-  ((RANDOM % 2)) || flag=--stop
-  backups[home]="$serving $edit $((EPOCHSECONDS - 1))"
-  chore "skep compose backup $flag ../backup; sync -f ."
-}
-
-# The restore announces the time of its backup. The later rows are gone.
-step_restore() {
-  local time
-  [ -n "${backups[home]:-}" ] || step_backup
-  step_down
-  chore 'skep compose restore --force ../backup'
-  read -r serving edit time <<<"${backups[home]}"
-  edited_at=$EPOCHSECONDS
-  awk -v limit="$time" '$2 < limit' "$acknowledged" >"$acknowledged.kept"
-  cat "$acknowledged.kept" >"$acknowledged"
-  step_up
-  wait_for_round
-}
 
 has_round_since() { (($(api_of "$home" /skep/standbys | jq '(.[0].Age // 1e18) / 1e9 | ceil') < EPOCHSECONDS - $1)); }
 
@@ -247,6 +228,7 @@ step_old_card() {
 # The next night's update. It may ask for a choice only if the new image may have run on the data.
 complete_update() {
   local is_stopped
+  ! has_unfinished_update || refused_backup unfinished
   is_stopped=$(api_of "$home" /services/shop_db | jq '.Spec.Stopped')
   if ! user "$nightly"; then
     [ "$is_stopped" != true ] || die "the update has not repaired the interrupted one: $output"

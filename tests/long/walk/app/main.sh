@@ -8,9 +8,16 @@ if [ -d /data ]; then
   fi
   last=$(sort -n /data/versions | tail -n 1)
   [ "$version" -ge "${last:-0}" ] || echo "version $version has run on the data of $last" >>/data/faults
+  # The volume and the rows share an ID, so that an empty volume is a fault.
+  if [ ! -s /data/id ]; then
+    cat /proc/sys/kernel/random/uuid >/uploads/id
+    sync /uploads/id /uploads
+    cat /uploads/id >/data/id
+  fi
+  [ "$(cat /uploads/id)" = "$(cat /data/id)" ] || echo "the volume does not belong to the rows" >>/data/faults
   echo "$version" >>/data/versions
   touch /data/rows /data/faults
-  sync /data/versions /data/rows /data/faults /data
+  sync /data/id /data/versions /data/rows /data/faults /data
 fi
 echo "version $version, edit $EDIT, file $(cat /app.conf 2>/dev/null || echo "$EDIT")" >/www/state
 trap 'exit 0' TERM
