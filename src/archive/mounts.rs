@@ -93,6 +93,11 @@ fn find_missing(path: &Path, listed: &[PathBuf], mounted: &[PathBuf]) -> Option<
 /// Follows the symbolic links in an absolute path. Unlike `canonicalize`, it accepts components
 /// that do not exist, such as those on an unmounted file system.
 pub(crate) fn resolve(path: &Path) -> PathBuf {
+    resolve_with(path, &|link| fs::read_link(link).ok())
+}
+
+/// Like [`resolve`], with the links that `read_link` reports.
+pub(crate) fn resolve_with(path: &Path, read_link: &dyn Fn(&Path) -> Option<PathBuf>) -> PathBuf {
     let (mut resolved, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0);
     loop {
         let mut components = rest.components();
@@ -104,7 +109,7 @@ pub(crate) fn resolve(path: &Path) -> PathBuf {
         }
         rest = components.as_path().to_owned();
         if links < LINKS_MAX
-            && let Ok(target) = fs::read_link(&resolved)
+            && let Some(target) = read_link(&resolved)
         {
             links += 1;
             resolved.pop();

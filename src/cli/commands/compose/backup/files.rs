@@ -30,9 +30,6 @@ const STAGING: &str = ".skep-restore";
 /// A larger archive is not that of a file which the Compose loader reads, and is not staged.
 const OUTSIDE_FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// As in Linux, a path is resolved through at most this many links. Further ones stay as they are.
-const LINKS_MAX: usize = 40;
-
 /// A file outside the folder that the project reads.
 pub(super) struct OutsideFile {
     /// Its path on the backup's machine.
@@ -232,24 +229,7 @@ impl Staged {
 
     /// An absolute path without the links that it will have after [`Self::merge`].
     pub(super) fn resolve_after_merge(&self, path: &Path) -> PathBuf {
-        let mut resolved = PathBuf::new();
-        let mut rest = path.to_owned();
-        let mut links = 0;
-        loop {
-            let mut components = rest.components();
-            match components.next() {
-                None => return resolved,
-                Some(Component::CurDir) => {}
-                Some(Component::ParentDir) => _ = resolved.pop(),
-                Some(component) => resolved.push(component),
-            }
-            rest = components.as_path().to_owned();
-            if let Some(link) = self.link_after_merge(&resolved).filter(|_| links < LINKS_MAX) {
-                links += 1;
-                resolved.pop();
-                rest = link.join(rest);
-            }
-        }
+        archive::mounts::resolve_with(path, &|link| self.link_after_merge(link))
     }
 
     fn link_after_merge(&self, path: &Path) -> Option<PathBuf> {
