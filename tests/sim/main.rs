@@ -73,6 +73,10 @@ const TESTS: &[Test] = &[
         use swarm::standbys::alone::{REQUIRED_EVENTS, run};
         runner::run_seeds_with_events("swarm_two_managers", SWARM_SEEDS, run, REQUIRED_EVENTS)
     }),
+    ("swarm_standby_age", || {
+        use swarm::standbys::age::{REQUIRED_EVENTS, run};
+        runner::run_seeds_with_events("swarm_standby_age", SWARM_SEEDS, run, REQUIRED_EVENTS)
+    }),
     ("swarm_accidents", || {
         let (run, required) = (swarm::run_with_accidents, swarm::accidents::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_accidents", SWARM_SEEDS, run, required)

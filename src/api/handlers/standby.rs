@@ -20,7 +20,7 @@ use crate::model::engine::state::StandbyState;
 use crate::model::node::NodeState;
 use crate::model::standby::{
     EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
-    Settings, Standby, StandbyCommand,
+    Settings, Standby, StandbyCommand, Summary,
 };
 use crate::model::status::CANCELLED;
 use crate::model::update_labels::POINT_REQUEST;
@@ -63,6 +63,13 @@ fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
             status.unwrap_or_else(|| Status { problem: problem.to_owned(), ..Status::default() });
         let mut standby = to_json(view, record, status);
         standby.age = standby.age.or_else(|| age_of_newest_point(engine, view, record));
+        // A new leader takes some seconds to record the same.
+        if standby.state == StandbyState::Current
+            && standby.can_copy
+            && standby.age > standby.settings.max_age
+        {
+            standby.state = StandbyState::Behind;
+        }
         standby
     };
     view.standbys.iter().map(convert).collect()
@@ -260,7 +267,22 @@ fn notices(status: &Status, holder: &str) -> Vec<String> {
              restore points may be damaged: read volumes/_write-hint-off in that node's data root"
         )
     });
-    wear.into_iter().chain(miss).collect()
+    let pauses = status.pause_percent.map(|percent| explain_long_pauses(percent, &summary));
+    wear.into_iter().chain(miss).chain(pauses).collect()
+}
+
+fn explain_long_pauses(percent: u64, summary: &Summary) -> String {
+    // With this interval, the pauses take at most 4 % of the time.
+    let minutes = (summary.pause.0 * 25).div_ceil(Span::from_secs(60).0);
+    let cause = match summary.method.fallback_reason() {
+        Some(reason) => format!("whole files are read because {reason}"),
+        None => format!("the disk is slow or busy, or {} files are too many", summary.size.files),
+    };
+    format!(
+        "rounds pause the services for {percent} % of the time, as {cause}: move the data to a \
+         faster ext4 disk, or accept an older copy and add the standby again with --interval \
+         {minutes}m (interval in a Compose file)"
+    )
 }
 
 fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
@@ -270,8 +292,10 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     };
     let settings = record.settings;
     let node_removed = view.nodes.iter().all(|(it, _)| it.id != record.node);
+    let is_node_down =
+        view.nodes.iter().any(|(node, state)| node.id == record.node && *state == NodeState::Down);
     let state = match record.state() {
-        StandbyState::Current if node_removed => StandbyState::Behind,
+        StandbyState::Current if node_removed || is_node_down => StandbyState::Behind,
         state => state,
     };
     let nodes = &mut view.nodes.iter().map(|it| it.0.as_ref());

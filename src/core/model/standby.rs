@@ -29,6 +29,9 @@ pub const PROMOTION_KIND_LEVEL: u32 = 11;
 /// The feature level from which a standby writes compact undo logs.
 pub(crate) const COMPACT_LOG_LEVEL: u32 = 11;
 
+/// The feature level from which the nodes compare their files in slices between the rounds.
+pub(crate) const SLICE_LEVEL: u32 = 13;
+
 /// The feature level from which the store keeps [`Standby::error_kind`].
 pub(crate) const ERROR_KIND_LEVEL: u32 = 12;
 
@@ -48,8 +51,10 @@ pub(crate) const PROJECT_START_ALONE_AFTER: Span = Span::from_secs(300);
 /// The highest [`Settings::max_pause`]. A higher one is refused.
 pub const PAUSE_SECS_MAX: u64 = 20;
 
-/// The default [`Settings::max_pause`]. With it, a round tries to pause for at most [`SHORT_PAUSE`],
-/// and a longer pause delays the next round.
+/// The default [`Settings::interval`]. Only a shorter interval stretches, and never beyond this one.
+const DEFAULT_INTERVAL: Span = Span::from_secs(60);
+
+/// The default [`Settings::max_pause`]. With it, a round tries to pause for at most [`SHORT_PAUSE`].
 pub const DEFAULT_PAUSE_MAX: Span = Span::from_secs(5);
 pub const SHORT_PAUSE: Span = Span::from_millis(250);
 
@@ -112,6 +117,8 @@ crate::named_enum! {
         OlderSource = "older-source",
         /// The standby's node cannot put the copy where services would use it.
         Destination = "destination",
+        /// The copy has lost files, and the next round makes it again. Only the leader sees this kind.
+        LostCopy = "lost-copy",
     }
 }
 
@@ -314,6 +321,9 @@ pub enum NodeAction {
     /// Refused unless the disks of the bind sources could take the present copy. Needs
     /// [`DESTINATION_LEVEL`].
     CheckDestination,
+    /// Continues the comparison of all files for this long. Both actions need [`SLICE_LEVEL`].
+    SendSlice(Span),
+    ReceiveSlice,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -328,6 +338,21 @@ pub struct Round {
     /// travels after the request.
     #[serde(skip)]
     pub is_compact: bool,
+    /// The leader runs the slices of comparisons, so the round reads only changed files. This flag
+    /// also travels after the request.
+    #[serde(skip)]
+    pub has_slices: bool,
+}
+
+impl Round {
+    /// [`Self::max_pause`] of a round that runs after the services have stopped.
+    pub const UNLIMITED_PAUSE: Span = Span::from_secs(86_400);
+
+    /// Whether no update, promotion, restore or shutdown waits for the round.
+    #[must_use]
+    pub fn is_routine(&self) -> bool {
+        self.reason == Reason::Interval && self.max_pause < Self::UNLIMITED_PAUSE
+    }
 }
 
 /// The source's report on a round.
@@ -344,12 +369,16 @@ pub struct Summary {
     pub has_links: bool,
     /// The last pass found no change, so the round needed no pause.
     pub was_quiet: bool,
-    /// This field and the next travel after their messages, and only the leader has them.
+    /// This field and the later ones travel after their messages, and only the leader has them.
     #[serde(skip)]
     pub method: Method,
     /// What the standby writes in a day, on average.
     #[serde(skip)]
     pub daily_bytes: Option<u64>,
+    /// After a round or a slice, the comparison needs more slices. After the fetch of an image, that
+    /// fetch is still running.
+    #[serde(skip)]
+    pub has_more_work: bool,
 }
 
 /// How a round finds the changes within files: with the write hint, or else why by reading them
@@ -407,12 +436,11 @@ pub fn explain_detached(name: &str, node: &str) -> String {
 
 impl Default for Settings {
     fn default() -> Self {
-        let (interval, max_pause) = (Span::from_secs(60), DEFAULT_PAUSE_MAX);
         Self {
-            interval,
+            interval: DEFAULT_INTERVAL,
             failover_after: None,
             max_age: None,
-            max_pause,
+            max_pause: DEFAULT_PAUSE_MAX,
             history_bytes: 1 << 30,
             start_alone_after: None,
         }
@@ -423,16 +451,15 @@ impl Settings {
     /// The age beyond which a copy is behind, and is not promoted automatically.
     #[must_use]
     pub fn max_age(&self) -> Span {
-        self.max_age.unwrap_or(Span(self.interval.0.saturating_mul(3)).max(Span::from_secs(300)))
+        self.max_age.unwrap_or(with_margin(self.interval.max(DEFAULT_INTERVAL)))
     }
 
-    /// The time from the start of a round with this pause to that of the next. Pauses take 1% of the
-    /// time, or with a short interval as much as [`SHORT_PAUSE`] would.
+    /// The longest time from the start of a round to that of the next. A short interval stretches
+    /// only as far as the maximum age allows.
     #[must_use]
-    pub fn spacing(&self, pause: Span) -> Span {
-        let is_default = self.max_pause == DEFAULT_PAUSE_MAX;
-        let factor = if is_default { (self.interval.0 / SHORT_PAUSE.0).min(100) } else { 0 };
-        self.interval.max(Span(pause.0.saturating_mul(factor)))
+    pub fn spacing_max(&self) -> Span {
+        let allowed_by_age = Span(self.max_age().0 / 3 * 2);
+        self.interval.max(DEFAULT_INTERVAL.min(allowed_by_age))
     }
 
     /// # Errors
@@ -461,9 +488,9 @@ impl Settings {
             ),
             (
                 self.max_age,
-                Span(self.interval.0.saturating_mul(2)),
+                with_margin(self.interval),
                 3 * week,
-                "the maximum age must be between two intervals and 504h",
+                "the maximum age must be between 1.5 intervals and 504h",
             ),
         ];
         let broken = rules
@@ -471,6 +498,11 @@ impl Settings {
             .find(|(value, min, max, _)| value.is_some_and(|it| it < *min || it > seconds(*max)));
         broken.map_or(Ok(()), |rule| Err(rule.3.to_owned()))
     }
+}
+
+/// The time between two rounds, plus half of it for the second round to end.
+const fn with_margin(spacing: Span) -> Span {
+    Span(spacing.0.saturating_add(spacing.0 / 2))
 }
 
 impl Phase {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::host::Host;
-use crate::daemon::rpc::RpcClient;
+use crate::daemon::rpc::{RpcClient, SlowFetches};
 use crate::host::transfer::{
-    FrameReader, Message, Operation, PassError, WITH_COMPRESSION, WITH_ROUNDS, write_frame,
+    FrameReader, Message, Operation, PassError, WITH_ROUNDS, round_features, write_frame,
 };
 use crate::logic::volume_moves::io::Failure;
 use crate::model::event::{Event, Kind, Scope};
@@ -19,6 +19,7 @@ use crate::model::volume::is_bind;
 pub(super) struct Links {
     pub(super) host: Arc<Host>,
     pub(super) rpc: RpcClient,
+    pub(super) slow_fetches: SlowFetches,
     pub(super) node: NodeId,
     pub(super) cluster: ClusterId,
 }
@@ -36,7 +37,7 @@ impl Links {
             Message::Standby(NodeRequest {
                 action: NodeAction::SendRound(round) | NodeAction::ReceiveRound(round),
                 ..
-            }) if round.is_compact => WITH_COMPRESSION,
+            }) => round_features(round),
             _ => WITH_ROUNDS,
         };
         let run = |socket: UnixStream| {

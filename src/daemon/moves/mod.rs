@@ -43,7 +43,13 @@ impl MoveExecutor {
         rpc: RpcClient,
         events: Sink<NodeInput>,
     ) -> Self {
-        let links = Links { host, rpc, node: identity.node, cluster: identity.cluster };
+        let links = Links {
+            host,
+            rpc,
+            slow_fetches: <_>::default(),
+            node: identity.node,
+            cluster: identity.cluster,
+        };
         Self { links, events, running: Vec::new() }
     }
 

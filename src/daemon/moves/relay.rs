@@ -100,6 +100,10 @@ fn forward(
                 let method = postcard::from_bytes(reader.data()).unwrap_or_default();
                 *progress.summary.lock() = Summary { method, ..*it };
             }
+            Message::Round(RoundMessage::Comparing) => {
+                progress.summary.lock().has_more_work = true;
+                continue;
+            }
             Message::Round(RoundMessage::Stored(clock)) => {
                 let mut summary = progress.summary.lock();
                 summary.source_clock = *clock;

@@ -15,7 +15,8 @@ pub(super) fn perform(
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<Summary, Failure> {
     use NodeAction::{
-        ReceiveHistory, ReceiveRestore, ReceiveRound, SendHistory, SendRestore, SendRound,
+        ReceiveHistory, ReceiveRestore, ReceiveRound, ReceiveSlice, SendHistory, SendRestore,
+        SendRound, SendSlice,
     };
     let (holder, standby, summary) = (operation.holder, operation.standby, Cell::default());
     let request = |action| Message::Standby(operation.request(action));
@@ -29,13 +30,15 @@ pub(super) fn perform(
     };
     match operation.action {
         Action::Round(round) => copy(holder, SendRound(round), standby, ReceiveRound(round)),
+        Action::Slice(length) => copy(holder, SendSlice(length), standby, ReceiveSlice),
         Action::StageRestore(point) => copy(standby, SendRestore(point), holder, ReceiveRestore),
         Action::CopyHistory => copy(holder, SendHistory, standby, ReceiveHistory),
         Action::OnHolder(action) => links.call(holder, request(action)),
         Action::OnStandby(action) => links.call(standby, request(action)),
         Action::Prefetch(ref image) => links
-            .rpc
-            .prefetch_image(standby, image, is_wanted)
+            .slow_fetches
+            .prefetch_image(&links.rpc, standby, image, is_wanted)
+            .map(|is_done| summary.set(Summary { has_more_work: !is_done, ..Summary::default() }))
             .map_err(|it| Failure::Refused(standby, FailureKind::Other, it)),
     }?;
     Ok(summary.get())

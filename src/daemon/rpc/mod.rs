@@ -45,6 +45,7 @@ use self::directory::ManagerDirectory;
 pub(crate) use self::event::{
     IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent, respond,
 };
+pub(crate) use self::images::standby::SlowFetches;
 pub use self::thread::RpcClient;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::sync::Mutex;

@@ -36,8 +36,8 @@ use std::io;
 
 pub(crate) use self::compress::Compressor;
 pub(crate) use self::protocol::{
-    Channel, FrameReader, Message, Offer, Operation, Request, WITH_COMPRESSION, WITH_ROUNDS,
-    write_frame,
+    Channel, FrameReader, Message, Offer, Operation, Request, WITH_ROUNDS, round_features,
+    with_features, write_frame,
 };
 pub(crate) use self::receive::receive;
 pub(crate) use self::send::send;

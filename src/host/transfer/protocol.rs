@@ -29,7 +29,7 @@ use super::space::Usage;
 use super::{Compressor, PassError};
 use crate::model::restore_point::Point;
 use crate::model::service::Labels;
-use crate::model::standby::NodeRequest;
+use crate::model::standby::{NodeRequest, Round};
 
 /// A longer frame ends the transfer.
 const FRAME_BYTES_MAX: usize = 256 << 10;
@@ -50,8 +50,27 @@ const FILE_WORK_BYTES: u64 = 8 << 10;
 /// An older release ignores it.
 pub(crate) const WITH_ROUNDS: &[u8] = &[1];
 
-/// Follows a request to send or receive a round whose `is_compact` is set.
-pub(crate) const WITH_COMPRESSION: &[u8] = &[1, 1];
+/// Follow a request to send or receive a round whose `is_compact` is set, or also its `has_slices`.
+const WITH_COMPRESSION: &[u8] = &[1, 1];
+const WITH_SLICES: &[u8] = &[1, 1, 1];
+
+/// The bytes that follow a request for this round.
+pub(crate) const fn round_features(round: &Round) -> &'static [u8] {
+    match round {
+        Round { has_slices: true, .. } => WITH_SLICES,
+        Round { is_compact: true, .. } => WITH_COMPRESSION,
+        _ => WITH_ROUNDS,
+    }
+}
+
+/// A received round, with the flags from the bytes that have followed its request.
+pub(crate) fn with_features(round: Round, features: &[u8]) -> Round {
+    Round {
+        is_compact: features.starts_with(WITH_COMPRESSION),
+        has_slices: features.starts_with(WITH_SLICES),
+        ..round
+    }
+}
 
 /// What a manager asks of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

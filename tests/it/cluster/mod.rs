@@ -58,6 +58,7 @@ mod recovery;
 mod secrets;
 mod shutdown;
 mod standby;
+mod standby_age;
 mod standby_hint;
 mod traffic;
 mod transient_faults;

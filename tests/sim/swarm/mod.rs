@@ -264,7 +264,7 @@ struct Scenario {
     outages: bool,
     /// Three managers have slow disks or links, and no other fault.
     jitter: bool,
-    /// The only faults are those of [`standbys::alone`].
+    /// The only faults are those of [`standbys::alone`] or [`standbys::age`].
     two_managers: bool,
 }
 

@@ -64,7 +64,7 @@ const fn may_lose_writes(kind: FailureKind, allow_damaged: bool) -> bool {
     match kind {
         FailureKind::Other | FailureKind::OutOfSpace | FailureKind::OlderSource => true,
         FailureKind::ContentMismatch => allow_damaged,
-        FailureKind::Cancelled | FailureKind::Destination => false,
+        FailureKind::Cancelled | FailureKind::Destination | FailureKind::LostCopy => false,
     }
 }
 

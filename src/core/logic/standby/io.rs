@@ -13,7 +13,7 @@ pub enum Input {
     Tick,
     /// The manager's response to an [`Output::Submit`].
     Reply { id: u64, result: Result<(), CommandError> },
-    /// The running operation has ended. Only a round has a summary other than the default.
+    /// The running operation has ended. Only a round, a slice and a fetch fill in the summary.
     Finished { id: u64, result: Result<Summary, Failure> },
     /// A node is shutting down, and has stopped its writers. Each token starts one round for each
     /// standby of the node's data.
@@ -52,7 +52,9 @@ pub enum Action {
     CopyHistory,
     OnHolder(NodeAction),
     OnStandby(NodeAction),
-    /// Has the standby fetch an image.
+    /// Continues the comparison of all files for this long.
+    Slice(Span),
+    /// Has the standby fetch an image. A slow fetch continues after the operation has ended.
     Prefetch(String),
 }
 
@@ -74,6 +76,8 @@ pub struct Status {
     pub rounds: u64,
     /// Of the last one.
     pub duration: Span,
+    /// The percentage of the time for which rounds pause the services, if it stays too high.
+    pub pause_percent: Option<u64>,
     /// Whether a last round is expected to succeed.
     pub can_copy: bool,
     /// With automatic failover: after how long without a leader the first service gets its stop

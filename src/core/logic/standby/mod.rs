@@ -5,7 +5,8 @@
 //!
 //! ```text
 //! phase       tasks          claims    the coordinator's work
-//! Copying     on the holder  holder    a round in each interval, and before an image update
+//! Copying     on the holder  holder    a round in each interval, and before an image update;
+//!                                      between them, slices of the comparison of all files
 //! Verifying   on the holder  holder    before a switchover: a round that compares all files;
 //!                                      checks the destinations
 //! Stopping    stop and wait  holder    waits for the tasks or their leases; a last round if possible;
@@ -36,6 +37,7 @@ pub(crate) mod plan;
 pub mod request;
 pub(crate) mod rollback;
 mod rounds;
+mod schedule;
 mod shutdown;
 mod tracker;
 

@@ -40,6 +40,13 @@ pub fn add_command(
     if request.settings.start_alone_after.is_none() {
         settings.start_alone_after = existing.and_then(|it| it.settings.start_alone_after);
     }
+    // A client may send back the default maximum age that it has read, with a new interval.
+    let old_default = existing.filter(|old| old.settings.max_age.is_none());
+    if settings.check().is_err()
+        && settings.max_age == old_default.map(|old| old.settings.max_age())
+    {
+        settings.max_age = None;
+    }
     let old = existing.map(|it| it.excluded.clone()).unwrap_or_default();
     let mut excluded = exclusions(&group, request, &old)?;
     let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));

@@ -1,26 +1,23 @@
 //! Schedules the rounds of one standby, and derives from them what the store has to record.
 //!
-//! The standby fetches the services' images after a round, and the next round waits for that. An
-//! image update proceeds without its restore point if rounds are failing, and may do so just after
-//! a leader change. An old disk image on the standby is noticed only if this leader has completed a
-//! round.
+//! The standby fetches the services' images after a round. An image update proceeds without its
+//! restore point if rounds are failing, and may do so just after a leader change. An old disk image
+//! on the standby is noticed only if this leader has completed a round.
 
 use super::Context;
 use super::io::Action;
 use super::plan::Plan;
+use super::schedule::{self, Pauses, Slices};
 use super::shutdown::LastRound;
 use crate::base::collections::BTreeMap;
 use crate::base::time::{Span, Time};
 use crate::model::restore_point::Reason;
 use crate::model::service::Labels;
 use crate::model::standby::{
-    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Round, Settings, Standby,
-    Summary,
+    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL,
+    Standby, Summary,
 };
 use crate::model::update_labels::POINT_REQUEST;
-
-/// The delay after a failed round. It doubles up to the interval.
-const RETRY_DELAY: Span = Span::from_secs(2);
 
 /// A new leader does not know the age of a copy. It records the copy as behind unless a round ends
 /// within this time, so that an election does not renew the whole maximum age.
@@ -46,7 +43,11 @@ pub(super) struct Rounds {
     /// As in [`Operation`](super::io::Operation).
     pub(super) last_change: u64,
     pub(super) at_shutdown: LastRound,
+    pub(super) pauses: Pauses,
+    slices: Slices,
     is_distrusted: bool,
+    /// The standby has reported that its copy has lost files, and no round has ended since.
+    is_lost: bool,
     failures: u32,
     error: Option<String>,
     /// Why the last round has failed, if only the user can resolve that.
@@ -54,8 +55,16 @@ pub(super) struct Rounds {
     /// The start and the plan of the running round.
     running: Option<(Time, Copied)>,
     update_since: Option<Time>,
-    /// When to fetch each image again, and why the last attempt failed.
-    fetched: BTreeMap<String, (Time, Option<String>)>,
+    /// The last attempt to fetch each image.
+    fetched: BTreeMap<String, Fetch>,
+}
+
+#[derive(Debug)]
+struct Fetch {
+    /// When to fetch the image again.
+    due: Time,
+    /// Why the standby lacks the image.
+    problem: Option<String>,
 }
 
 impl Rounds {
@@ -75,6 +84,12 @@ impl Rounds {
         }
         let is_update = has_update(&record.copied.images, &plan.wanted.images);
         let is_urgent = self.failures == 0 && (is_update || record.copied.data != plan.wanted.data);
+        if !is_urgent
+            && self.slices.due().is_some_and(|due| cx.is_due(due))
+            && let Some(length) = self.slices.begin(cx.now.mono, self.due)
+        {
+            return vec![Action::Slice(length)];
+        }
         if !is_urgent && !cx.is_due(self.due) {
             return Vec::new();
         }
@@ -85,7 +100,7 @@ impl Rounds {
         ];
         self.fetched.retain(|image, _| plan.images.contains(image));
         let is_due =
-            |image: &&String| self.fetched.get(*image).is_none_or(|it| it.0 <= cx.now.mono);
+            |image: &&String| self.fetched.get(*image).is_none_or(|last| last.due <= cx.now.mono);
         job.extend(plan.images.iter().filter(is_due).cloned().map(Action::Prefetch));
         job
     }
@@ -100,18 +115,29 @@ impl Rounds {
         self.running = Some((cx.now.mono, wanted.clone()));
         // Without tasks, a pause delays nothing.
         let max_pause = if record.phase.blocks_tasks() || self.at_shutdown.is_pending() {
-            Span::from_secs(86_400)
+            Round::UNLIMITED_PAUSE
         } else {
             record.settings.max_pause
         };
-        let (started, history_bytes) = (cx.now.wall, record.settings.history_bytes);
-        let (store, holder) = (cx.leader.store(), wanted.holder);
-        let has_level =
-            |id| store.node(id).is_some_and(|it| it.feature_level() >= COMPACT_LOG_LEVEL);
-        let is_compact = store.cluster().is_some_and(|it| it.feature_level >= COMPACT_LOG_LEVEL)
-            && has_level(holder)
-            && has_level(record.node);
-        Action::Round(Round { holder, started, reason, max_pause, history_bytes, is_compact })
+        self.slices = Slices::default();
+        let store = cx.leader.store();
+        let has_level = |level| {
+            let node_has_level =
+                |id| store.node(id).is_some_and(|node| node.feature_level() >= level);
+            store.cluster().is_some_and(|cluster| cluster.feature_level >= level)
+                && node_has_level(wanted.holder)
+                && node_has_level(record.node)
+        };
+        Action::Round(Round {
+            holder: wanted.holder,
+            started: cx.now.wall,
+            reason,
+            max_pause,
+            history_bytes: record.settings.history_bytes,
+            is_compact: has_level(COMPACT_LOG_LEVEL),
+            // A switchover relies on one round that compares all files.
+            has_slices: has_level(SLICE_LEVEL) && record.phase != Phase::Verifying,
+        })
     }
 
     pub(super) fn end(
@@ -124,27 +150,44 @@ impl Rounds {
         let Some((start, copied)) = self.running.take() else { return };
         self.conflict = kind.needs_choice().then_some(kind);
         self.at_shutdown.end(result.clone().err());
-        let interval = record.settings.interval;
-        // Slow rounds leave the disks some time for the services.
-        let rest = now + now.since(start).min(interval);
         match result {
             Ok(summary) => {
-                (self.is_distrusted, self.last_change) = (false, summary.source_clock);
+                self.is_distrusted = false;
+                self.is_lost = false;
+                self.failures = 0;
+                self.error = None;
+                self.last = Some((copied, summary));
+                self.last_change = summary.source_clock;
+                self.count += 1;
                 self.duration = now.since(start);
                 self.copied_at = start + summary.captured_after.min(self.duration);
-                (self.last, self.failures, self.error) = (Some((copied, summary)), 0, None);
-                (self.due, self.count) =
-                    (rest.max(start + record.settings.spacing(summary.pause)), self.count + 1);
+                self.due = schedule::after_success(&record.settings, start, now, summary.pause);
+                self.pauses.record(start, summary.pause, self.due.max(now));
+                self.slices = Slices::after_round(now, summary.has_more_work);
             }
             Err(error) => {
-                self.due =
-                    rest.max(now + Span(RETRY_DELAY.0 << self.failures.min(20)).min(interval));
+                self.due = schedule::after_failure(&record.settings, start, now, self.failures);
                 if self.failures == FAILURES_TOLERATED {
                     log::warn!("cannot update the standby of {:?}: {error}", record.name);
                 }
-                (self.failures, self.error) = (self.failures.saturating_add(1), Some(error));
+                if kind == FailureKind::LostCopy {
+                    self.last = None;
+                    self.last_change = 0;
+                    self.is_distrusted = true;
+                    self.is_lost = true;
+                }
+                self.failures = self.failures.saturating_add(1);
+                self.error = Some(error);
             }
         }
+    }
+
+    /// A failed slice is not repeated. The next round says whether the comparison goes on.
+    pub(super) fn end_slice(&mut self, now: Time, result: &Result<Summary, String>) {
+        if let Err(error) = result {
+            log::debug!("cannot compare the files of a standby: {error}");
+        }
+        self.slices.end(now, result.as_ref().is_ok_and(|summary| summary.has_more_work));
     }
 
     /// The standby may lack what this leader has copied, as on an old disk image. Until the next
@@ -158,21 +201,31 @@ impl Rounds {
         has_copied
     }
 
-    pub(super) fn end_fetch(&mut self, now: Time, image: String, error: Option<String>) {
-        let error =
-            error.map(|error| format!("cannot provide the standby with image {image}: {error}"));
-        // A first failure may come from a restart of the node, so the next round tries again.
-        let is_first = error.is_some() && self.fetched.get(&image).is_none_or(|it| it.1.is_none());
-        self.fetched.insert(image, (if is_first { now } else { now + FETCH_INTERVAL }, error));
+    pub(super) fn end_fetch(&mut self, now: Time, image: String, result: &Result<Summary, String>) {
+        let had_problem = self.fetched.get(&image).is_some_and(|last| last.problem.is_some());
+        let fetch = match result {
+            Ok(summary) if summary.has_more_work => Fetch {
+                due: now,
+                problem: Some(format!("the standby is still fetching image {image}")),
+            },
+            Ok(_) => Fetch { due: now + FETCH_INTERVAL, problem: None },
+            Err(error) => Fetch {
+                // A first failure may come from a restart of the node, so the next round tries again.
+                due: if had_problem { now + FETCH_INTERVAL } else { now },
+                problem: Some(format!("cannot provide the standby with image {image}: {error}")),
+            },
+        };
+        self.fetched.insert(image, fetch);
     }
 
     /// Why rounds keep failing.
     pub(super) fn error(&self) -> Option<String> {
-        self.error.clone().filter(|_| self.failures > FAILURES_TOLERATED || self.conflict.is_some())
+        let is_lasting = self.failures > FAILURES_TOLERATED || self.conflict.is_some();
+        self.error.clone().filter(|_| is_lasting || self.is_lost)
     }
 
     pub(super) fn image_error(&self) -> Option<String> {
-        self.fetched.values().find_map(|it| it.1.clone())
+        self.fetched.values().find_map(|fetch| fetch.problem.clone())
     }
 
     /// What the record should say. The holder has written nothing after `failed_since`.
@@ -185,16 +238,18 @@ impl Rounds {
         cx: &mut Context<'_>,
     ) -> Copied {
         let mut copied = self.last.as_ref().map_or(&record.copied, |it| &it.0).clone();
-        // The default maximum age follows the rounds that a long pause has spaced out.
-        let interval =
-            record.settings.spacing(self.last.as_ref().map_or(Span::ZERO, |it| it.1.pause));
-        let max_age = Settings { interval, ..record.settings }.max_age();
+        let max_age = record.settings.max_age();
         let allowed = if self.last.is_some() { max_age } else { max_age.min(FIRST_ROUND_TIMEOUT) };
         let limit = self.copied_at + allowed;
         let is_old = failed_since.map_or_else(|| cx.is_due(limit), |since| since >= limit);
         copied.freshness = match (&self.last, record.copied.freshness) {
             (None, Freshness::Incomplete) => Freshness::Incomplete,
-            _ if is_old || self.is_distrusted => Freshness::Behind,
+            _ if is_old
+                || self.is_distrusted
+                || self.conflict == Some(FailureKind::ContentMismatch) =>
+            {
+                Freshness::Behind
+            }
             (None, recorded) => recorded,
             (Some(_), _) => Freshness::Current,
         };

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
@@ -38,6 +38,9 @@ const CANDIDATES_MAX: usize = 3;
 /// A copy that takes longer is cancelled, so that one node cannot hold up the other images.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
 
+/// How long a standby's next round may have to wait for a fetch.
+const SLOW_FETCH: Duration = Duration::from_secs(10);
+
 /// How often a caller that waits for a fetch checks whether it still wants the image.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -47,6 +50,20 @@ pub(in crate::daemon::rpc) struct Standby {
     changes: (Sender<()>, Receiver<()>),
     /// The nodes that are fetching a copy now, with the images. A pair may occur more than once.
     ordered: Mutex<Vec<(NodeId, String)>>,
+}
+
+/// The fetches whose callers have stopped waiting. Each is dropped after [`COPY_TIMEOUT`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SlowFetches(Arc<Mutex<Vec<Fetch>>>);
+
+/// A running fetch. Dropping it cancels the fetch.
+#[derive(Debug)]
+struct Fetch {
+    node: NodeId,
+    image: String,
+    start: Instant,
+    result: std::sync::mpsc::Receiver<Result<(), String>>,
+    _cancel_on_drop: Sender<()>,
 }
 
 /// Entitles a node to an image until it is dropped.
@@ -96,18 +113,63 @@ impl RpcClient {
         image: &str,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<(), String> {
+        self.start_fetch(node, image).wait(Duration::MAX, is_wanted).map(drop)
+    }
+
+    fn start_fetch(&self, node: NodeId, image: &str) -> Fetch {
         let (reply, result) = sync_channel(1);
-        let (_cancel_on_drop, cancelled) = async_channel::bounded::<()>(1);
-        let image = image.to_owned();
+        let (cancel, cancelled) = async_channel::bounded::<()>(1);
+        let name = image.to_owned();
         self.spawn(async move |shared: Arc<Shared>| {
-            let fetched = async { reply.try_send(prefetch(&shared, node, &image).await).is_ok() };
+            let fetched = async { reply.try_send(prefetch(&shared, node, &name).await).is_ok() };
             if !or(Box::pin(fetched), async { cancelled.recv().await.is_ok() }).await {
-                log::debug!("node {node} no longer needs {image}");
+                log::debug!("node {node} no longer needs {name}");
             }
         });
+        Fetch {
+            node,
+            image: image.to_owned(),
+            start: Instant::now(),
+            result,
+            _cancel_on_drop: cancel,
+        }
+    }
+}
+
+impl SlowFetches {
+    /// Like [`RpcClient::prefetch_image`], but returns false after [`SLOW_FETCH`]. The fetch then
+    /// continues, and the next call for it waits again.
+    pub(crate) fn prefetch_image(
+        &self,
+        rpc: &RpcClient,
+        node: NodeId,
+        image: &str,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<bool, String> {
+        let fetch = self.take(node, image).unwrap_or_else(|| rpc.start_fetch(node, image));
+        let is_done = fetch.wait(SLOW_FETCH, is_wanted)?;
+        if !is_done {
+            self.0.lock().push(fetch);
+        }
+        Ok(is_done)
+    }
+
+    fn take(&self, node: NodeId, image: &str) -> Option<Fetch> {
+        let mut fetches = self.0.lock();
+        fetches.retain(|fetch| fetch.start.elapsed() < COPY_TIMEOUT);
+        let index = fetches.iter().position(|fetch| fetch.node == node && fetch.image == image)?;
+        Some(fetches.swap_remove(index))
+    }
+}
+
+impl Fetch {
+    /// Returns false if the fetch is still running after `limit`.
+    fn wait(&self, limit: Duration, is_wanted: &dyn Fn() -> bool) -> Result<bool, String> {
+        let start = Instant::now();
         while is_wanted() {
-            match result.recv_timeout(CANCEL_CHECK_INTERVAL) {
-                Ok(fetched) => return fetched,
+            match self.result.recv_timeout(CANCEL_CHECK_INTERVAL) {
+                Ok(fetched) => return fetched.map(|()| true),
+                Err(RecvTimeoutError::Timeout) if start.elapsed() >= limit => return Ok(false),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }

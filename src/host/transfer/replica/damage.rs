@@ -1,6 +1,6 @@
 //! Names the files that a copy has lost, without the original.
 //!
-//! The totals in the state detect damage, and the file list only explains it. Each round appends the
+//! The totals in the state detect damage, in each round and before a promotion, and the file list only explains it. Each round appends the
 //! paths in its undo log to that list. Its records end with a zero byte:
 //!
 //! ```text

@@ -9,9 +9,10 @@
 //! A round deletes both, so no history is ever joined to other files.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use super::{Members, Replica, State, create_dir};
+use super::{Members, Memory, Replica, State, create_dir};
 use crate::base::collections::BTreeSet;
 use crate::base::io_error::ignore_not_found;
 use crate::host::transfer::rounds::undo::{SegmentWriter, read_segment};
@@ -31,6 +32,14 @@ impl Replica {
         self.state.promotion.is_some_and(|step| step < id) && self.former_dir().exists()
     }
 
+    /// When [`Self::keep_history`] ended the promotion, in microseconds. No service had started then.
+    fn publication_clock(&self) -> u64 {
+        let Ok(stat) = self.former_dir().metadata() else { return 0 };
+        let micros =
+            stat.ctime().saturating_mul(1_000_000).saturating_add(stat.ctime_nsec() / 1_000);
+        u64::try_from(micros).unwrap_or(0)
+    }
+
     /// Sends the points that can still be restored. `members` are those of the new holder.
     pub(crate) fn send_history(
         mut self,
@@ -40,11 +49,9 @@ impl Replica {
         let is_damaged = |it| !self.log(it).is_intact().unwrap_or(false);
         let lost = self.state.points.iter().rposition(is_damaged).map_or(0, |at| at + 1);
         self.state.points.drain(..lost);
-        channel.send(&Message::History(Box::new(State {
-            members,
-            points: Vec::new(),
-            ..self.state.clone()
-        })))?;
+        let state = State { members, points: Vec::new(), ..self.state.clone() };
+        let published = postcard::to_stdvec(&self.publication_clock()).unwrap_or_default();
+        channel.send_data(&Message::History(Box::new(state)), &published)?;
         for point in &self.state.points {
             channel.send(&Message::Point(point.clone()))?;
             for path in self.log(point).paths() {
@@ -62,16 +69,19 @@ impl Replica {
     }
 
     /// Replaces what an earlier standby has left. `empty` has the id, name and node of the new one.
+    /// Returns what spares the first round the files that have not changed since the switchover.
     pub(crate) fn receive_history(
         &mut self,
         empty: State,
         reserve: u64,
         channel: &mut Channel<'_>,
-    ) -> Result<(), PassError> {
+    ) -> Result<Memory, PassError> {
         let sent = match channel.receive()? {
             Message::History(sent) if sent.holder == empty.node => *sent,
             _ => return Err(PassError::protocol("the history of another node's files")),
         };
+        // An older release does not send the time of its publication.
+        let memory = Memory::with_source_clock(postcard::from_bytes(channel.data()).unwrap_or(0));
         if self.state.id > empty.id
             || self.is_complete()
             || self.received_history(empty.id)?.is_some()
@@ -109,7 +119,8 @@ impl Replica {
         receive_changes(&mut applier, space(), channel)?;
         applier.write(Change::EndOfPass, &[])?;
         rustix::fs::syncfs(&disk).map_err(std::io::Error::from).map_err(self.failed())?;
-        Self { directory: self.directory.join("undo"), state }.save()
+        Self { directory: self.directory.join("undo"), state }.save()?;
+        Ok(memory)
     }
 
     /// The state that [`Self::receive_history`] has stored for this standby.

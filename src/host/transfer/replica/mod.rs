@@ -19,12 +19,13 @@ mod origin;
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use super::rounds::exchange::{self, Begin};
 use super::rounds::undo::{Log, LogWriter, Recorder};
-use super::rounds::{Applier, Tree};
+use super::rounds::{Applier, Tree, comparison};
 use super::{Channel, Message, PassError, Space};
 use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::base::error_chain;
@@ -34,11 +35,16 @@ use crate::host::os::tree::remove_tree;
 use crate::model::encoding::wire::Kind;
 use crate::model::restore_point::{self, Point, Reason};
 use crate::model::service::Labels;
-use crate::model::standby::{ReportedCopy, Round, Size, Summary};
+use crate::model::standby::{FailureKind, ReportedCopy, Round, Size, Summary};
 use crate::model::volume::is_bind;
 use crate::model::volume_copy::Stamp;
 
 const STATE_VERSION: u16 = 1;
+
+/// A round counts the copy's files and bytes once this multiple of the last count's duration has
+/// passed, or at the latest after the longest delay. At the default interval, that is every round.
+const COUNT_DELAY_FACTOR: u32 = 100;
+const COUNT_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// What a volume has besides its files. A bind source has only the stamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,10 +84,27 @@ pub(crate) struct Memory {
     context: (Option<u64>, Vec<String>),
     source_clock: u64,
     size: Size,
+    /// When to check [`Self::size`] against the disk again.
+    next_count: Option<Instant>,
+}
+
+/// What the leader has requested of a standby's node with a round.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reception {
+    /// Of the standby.
+    pub(crate) id: u64,
+    pub(crate) round: Round,
+    /// The leader takes the copy for complete, and has to learn if it is not.
+    pub(crate) expects_copy: bool,
 }
 
 impl Memory {
-    /// Makes the next round compare all files.
+    /// After a switchover: the copy has each of the new holder's files that is older than this.
+    pub(crate) fn with_source_clock(source_clock: u64) -> Self {
+        Self { source_clock, ..Self::default() }
+    }
+
+    /// Makes the next round describe the copy again.
     pub(crate) const fn require_comparison(&mut self) {
         self.token = 0;
     }
@@ -131,7 +154,7 @@ impl Replica {
     /// Receives one round. Writes nothing if the source has not changed.
     pub(crate) fn receive(
         &mut self,
-        (id, round): (u64, &Round),
+        Reception { id, ref round, expects_copy }: Reception,
         members: Members,
         memory: &mut Memory,
         reserve: u64,
@@ -141,7 +164,8 @@ impl Replica {
         let counts = exchange::announced_counts(channel);
         let is_rewound = self.check_origin(round, &members, counts.as_ref())?;
         let is_known = begin.continues(std::mem::take(&mut memory.token))
-            && memory.context == (self.newest(), names.clone());
+            && memory.context == (self.newest(), names.clone())
+            && self.has_all_files(&names, memory);
         if !is_known {
             // The last round may have failed for lack of space, and the limit may be lower now.
             self.limit_history(round, &self.state.clone(), reserve);
@@ -150,24 +174,25 @@ impl Replica {
             self.remove_unused(&names).map_err(self.failed())?;
             memory.size = self.tree(&names).size()?;
         }
-        let is_replaced = |(name, old): (&String, &Member)| {
-            // A bind source gets its first stamp without being replaced.
-            let has_id = old.stamp.id != 0 || !is_bind(name);
-            members.get(name).is_none_or(|new| has_id && new.stamp.id != old.stamp.id)
-        };
-        let is_replaced = is_rewound
-            || self.state.holder != Some(round.holder)
-            || self.state.members.iter().any(is_replaced);
+        if expects_copy && self.newest().is_none() {
+            let reason = "files of the copy were deleted or damaged, so all data is copied again";
+            return Err(PassError::FailedWith(FailureKind::LostCopy, reason.to_owned()));
+        }
+        let is_same_source = !is_rewound && self.state.holder == Some(round.holder);
+        let kept = if is_same_source { self.kept_members(&members) } else { Vec::new() };
+        let is_replaced = !is_same_source || kept.len() < self.state.members.len();
+        let clock = memory.source_clock.max(self.state.summary.source_clock);
         if is_known {
             channel.send(&Message::Accept)?;
+        } else if round.has_slices && clock > 0 && !kept.is_empty() {
+            begin.list(self.tree(&names), &kept, clock, channel)?;
         } else {
-            let is_comparable = !is_replaced && self.state.members.keys().eq(&names);
-            let clock = memory.source_clock.max(self.state.summary.source_clock);
+            let is_comparable = !is_replaced && kept == names;
             begin.describe(self.tree(&names), if is_comparable { clock } else { 0 }, channel)?;
         }
         let (tree, disk) = (self.tree(&names), File::open(&self.directory).map_err(self.failed())?);
         let space = || Space::unsized_copy(&disk, reserve);
-        let summary = self.apply(round, &tree, &space, &mut memory.size, channel)?;
+        let summary = self.apply(round, &begin, &tree, &space, &mut memory.size, channel)?;
         if let Some(summary) = summary {
             let before = self.state.clone();
             (self.state.id, self.state.holder, self.state.members) =
@@ -187,10 +212,44 @@ impl Replica {
         channel.send(&Message::Accept)
     }
 
+    /// Serves a slice of the comparison.
+    pub(crate) fn receive_slice(
+        &self,
+        memory: &Memory,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let (newest, names) = &memory.context;
+        let token = if *newest == self.newest() { memory.token } else { 0 };
+        comparison::receive(&self.tree(names), token, channel)
+    }
+
+    /// Whether the numbers of files and bytes on the disk are those that the rounds have left.
+    fn has_all_files(&self, names: &[String], memory: &mut Memory) -> bool {
+        let start = Instant::now();
+        // The first copy does not keep its size up to date.
+        if self.newest().is_none() || memory.next_count.is_some_and(|due| start < due) {
+            return true;
+        }
+        let size = self.tree(names).size();
+        memory.next_count = Some(start + COUNT_DELAY_MAX.min(start.elapsed() * COUNT_DELAY_FACTOR));
+        size.is_ok_and(|size| size == memory.size)
+    }
+
+    /// The members of the last round that are still the same data on the holder.
+    fn kept_members(&self, members: &Members) -> Vec<String> {
+        let is_kept = |(name, old): &(&String, &Member)| {
+            // A bind source gets its first stamp without being replaced.
+            let has_id = old.stamp.id != 0 || !is_bind(name);
+            members.get(*name).is_some_and(|new| !has_id || new.stamp.id == old.stamp.id)
+        };
+        self.state.members.iter().filter(is_kept).map(|(name, _)| name.clone()).collect()
+    }
+
     /// Writes the changes of a round, and keeps `size` up to date.
     fn apply<'a>(
         &self,
         round: &Round,
+        begin: &Begin,
         tree: &Tree,
         space: &dyn Fn() -> Space<'a>,
         size: &mut Size,
@@ -198,9 +257,12 @@ impl Replica {
     ) -> Result<Option<Summary>, PassError> {
         let mut applier = Applier::new(tree, space());
         let Some(log) = self.open_log()? else {
-            return Ok(exchange::receive(&mut applier, channel)?.inspect(|it| *size = it.size));
+            return Ok(exchange::receive(begin, tree, &mut applier, channel)?
+                .inspect(|it| *size = it.size));
         };
         let summary = exchange::receive(
+            begin,
+            tree,
             &mut Recorder::new(applier, LogWriter::open(log, space(), round.is_compact)?, size),
             channel,
         )?;

@@ -5,12 +5,16 @@
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::time::Instant;
 
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use twox_hash::XxHash3_64;
 
 use crate::host::transfer::content::{BLOCK_BYTES, ChunkBuffer};
+use crate::host::transfer::metadata::Metadata;
+use crate::host::transfer::protocol::FileKind;
 
 /// The hash of a hole.
 pub(super) const ZEROS: u64 = 0;
@@ -46,6 +50,12 @@ pub(super) fn hash(seed: u64, block: &[u8]) -> u64 {
     if is_zeros(block) { ZEROS } else { XxHash3_64::oneshot_with_seed(seed, block).max(1) }
 }
 
+/// The hash of a file's type, size and metadata. It is never 0.
+pub(super) fn hash_header(seed: u64, kind: &FileKind, metadata: &Metadata) -> io::Result<u64> {
+    let encoded = postcard::to_stdvec(&(kind, metadata)).map_err(io::Error::other)?;
+    Ok(hash(seed, &encoded).max(1))
+}
+
 /// A regular file that is read as if it had exactly this size.
 pub(crate) struct Content {
     pub(super) file: File,
@@ -66,11 +76,31 @@ impl Content {
     /// The first block from `start` on that is no hole, or else the number of blocks. Waits for a
     /// write in progress.
     pub(super) fn next_data(&self, start: u32) -> io::Result<u32> {
-        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset(start))) {
+        match seek(&self.file, SeekFrom::Data(offset(start))) {
             Ok(found) => Ok(containing(found).min(count(self.size))),
             Err(rustix::io::Errno::NXIO) => Ok(count(self.size)),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// The blocks that are no holes. Reads no content.
+    pub(super) fn data_blocks(&self) -> io::Result<Vec<u32>> {
+        let mut found = Vec::new();
+        let mut start = self.next_data(0)?;
+        while start < count(self.size) {
+            // A block may begin with a hole that is shorter than it.
+            let hole = seek(&self.file, SeekFrom::Hole(offset(start)))?;
+            let end = count(hole.min(self.size)).max(start + 1);
+            found.extend(start..end);
+            start = self.next_data(end)?;
+        }
+        Ok(found)
+    }
+
+    /// Makes the next read of these blocks come from the disk.
+    pub(super) fn drop_cache(&self, range: &Range<u32>) -> io::Result<()> {
+        let length = NonZeroU64::new(offset(range.end) - offset(range.start));
+        Ok(fadvise(&self.file, offset(range.start), length, Advice::DontNeed)?)
     }
 
     /// Fails with `TimedOut` after the deadline.

@@ -8,6 +8,7 @@ use std::io::Read;
 use serde::{Deserialize, Serialize};
 
 use super::exchange::RoundMessage;
+use super::query::Peer;
 use crate::host::transfer::compress::decompress;
 use crate::host::transfer::metadata::Metadata;
 use crate::host::transfer::protocol::FileKind;
@@ -48,9 +49,18 @@ pub(crate) enum Change {
 /// Receives changes, each with the bytes that follow it.
 pub(crate) trait Sink {
     fn write(&mut self, change: Change, data: &[u8]) -> Result<(), PassError>;
+
+    /// The connection to the copy's node, if the changes go there directly.
+    fn peer(&mut self) -> Option<&mut dyn Peer> {
+        None
+    }
 }
 
 impl Sink for Channel<'_> {
+    fn peer(&mut self) -> Option<&mut dyn Peer> {
+        Some(self)
+    }
+
     fn write(&mut self, change: Change, data: &[u8]) -> Result<(), PassError> {
         if let Change::Block(number) = change
             && let Some(compressed) = self.compressor.as_mut().and_then(|it| it.compress(data))
@@ -76,6 +86,10 @@ impl<'a> RootFilter<'a> {
 }
 
 impl Sink for RootFilter<'_> {
+    fn peer(&mut self) -> Option<&mut dyn Peer> {
+        self.sink.peer()
+    }
+
     fn write(&mut self, change: Change, data: &[u8]) -> Result<(), PassError> {
         if let Change::Put { path, .. } | Change::Remove { path } = &change {
             self.is_selected = (self.selects)(path.split(|it| *it == b'/').next().unwrap_or(path));

@@ -7,8 +7,11 @@
 //! target → source    Accept
 //! ```
 //!
-//! Tokens are kept only in memory. After a restart or a lost connection, both nodes therefore read
-//! all their files, and only the differences are sent.
+//! Tokens are kept only in memory, so a restart or a lost connection makes the target describe its
+//! copy. If the leader runs [slices](super::comparison), the target only lists the files of the roots
+//! that it has from this source. The source then skips each file that has the listed size and
+//! metadata and is older than the last round, and sends a [`Query`] for the hashes of the others.
+//! Otherwise both nodes read all their files. Either way, only the differences are sent.
 
 use std::cell::RefCell;
 
@@ -17,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::change::Discard;
 use super::counters::{Counts, Origin};
 use super::index::{self, Block};
+use super::query::{Query, Response};
 use super::{Change, Index, Mode, RootFilter, RoundError, Sink, Source, Tree, scan};
 use crate::host::transfer::compress::decompress;
 use crate::host::transfer::content::BLOCK_BYTES;
@@ -27,7 +31,8 @@ use crate::model::standby::{Method, Summary};
 pub(crate) enum RoundMessage {
     /// The source's [`Counts`] follow the message. An older release ignores them.
     Begin(Begin),
-    /// With [`Summary::source_clock`] of the copy's last round from this source, or 0.
+    /// With [`Summary::source_clock`] of the copy's last round from this source, or 0. If some
+    /// files are only listed, this is 0 and the clock for those follows the message.
     Describe(u64),
     /// Hashes of the next entry.
     Blocks(Vec<Block>),
@@ -44,6 +49,11 @@ pub(crate) enum RoundMessage {
     Stored(u64),
     /// A [`Change::Block`] whose bytes follow as one deflate stream. It needs feature level 11.
     CompressedBlock(u32),
+    /// This message and the later ones need feature level 13.
+    Query(Query),
+    Response(Response),
+    /// From a holder to the leader, after a round or a slice: the comparison needs more slices.
+    Comparing,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +83,10 @@ pub(crate) fn send(
         Message::Accept => {}
         Message::Round(RoundMessage::Describe(source_clock)) => {
             index.source_clock = source_clock;
+            index.listed_clock = postcard::from_bytes(channel.data()).unwrap_or(0);
+            if index.listed_clock > 0 {
+                index.start_comparison();
+            }
             let bytes = index.receive(channel)?;
             channel.send(&Message::Progress(bytes))?;
         }
@@ -95,6 +109,9 @@ pub(crate) fn send(
     channel.send_data(&Message::Round(end), &trailer)?;
     channel.expect(&Message::Accept)?;
     index.token = begin.next_token;
+    if let Ok(summary) = &result {
+        index.source_clock = summary.source_clock;
+    }
     result
 }
 
@@ -124,20 +141,48 @@ impl Begin {
     /// Reads the whole copy from its disk, and sends its index.
     pub(crate) fn describe(
         &self,
-        mut tree: Tree,
+        tree: Tree,
         source_clock: u64,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
-        tree.roots.retain(|root| !matches!(root.locate().and_then(|it| it.open()), Ok(None)));
-        let mut index = Index { seed: self.seed, source_clock: u64::MAX, ..Index::default() };
-        scan(&tree, &mut index, &mut Discard, Mode::Plain)?;
+        let index = self.read_index(tree, &[])?;
         channel.send(&Message::Round(RoundMessage::Describe(source_clock)))?;
         index.send(channel)
     }
+
+    /// Like [`Self::describe`], but reads no content of the `listed` volumes and bind sources.
+    /// `source_clock` applies only to those, and must not be 0.
+    pub(crate) fn list(
+        &self,
+        tree: Tree,
+        listed: &[String],
+        source_clock: u64,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let index = self.read_index(tree, listed)?;
+        let clock = postcard::to_stdvec(&source_clock).unwrap_or_default();
+        channel.send_data(&Message::Round(RoundMessage::Describe(0)), &clock)?;
+        index.send(channel)
+    }
+
+    fn read_index(&self, mut tree: Tree, listed: &[String]) -> Result<Index, PassError> {
+        tree.roots.retain(|root| !matches!(root.locate().and_then(|it| it.open()), Ok(None)));
+        let mut index = Index {
+            seed: self.seed,
+            source_clock: u64::MAX,
+            listed_roots: listed.iter().map(|name| Tree::key(name).into_bytes()).collect(),
+            ..Index::default()
+        };
+        scan(&tree, &mut index, &mut Discard, Mode::Plain)?;
+        Ok(index)
+    }
 }
 
-/// Receives the changes of a round. Returns `None` if it is suspended. The caller sends `Accept`.
+/// Receives the changes of a round into `tree`. Returns `None` if the round is suspended. The caller
+/// sends `Accept`.
 pub(crate) fn receive(
+    begin: &Begin,
+    tree: &Tree,
     sink: &mut dyn Sink,
     channel: &mut Channel<'_>,
 ) -> Result<Option<Summary>, PassError> {
@@ -149,6 +194,9 @@ pub(crate) fn receive(
                 let block = decompress(channel.data(), BLOCK_BYTES);
                 let block = block.ok_or_else(|| PassError::protocol("an invalid block"))?;
                 sink.write(Change::Block(number), &block)?;
+            }
+            Message::Round(RoundMessage::Query(query)) => {
+                query.respond(tree, begin.seed, channel)?
             }
             Message::Round(RoundMessage::Commit(summary)) => break Some(summary),
             Message::Round(RoundMessage::Suspend) => break None,

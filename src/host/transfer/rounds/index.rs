@@ -2,6 +2,7 @@
 //!
 //! It takes about 120 bytes for each file, and 0.75 MiB for each GiB of content.
 
+use super::comparison::Comparison;
 use super::counters::Counters;
 use super::exchange::RoundMessage;
 use super::hint::{Hints, Watch};
@@ -14,7 +15,7 @@ pub(super) const FILES_MAX: u64 = 2_000_000;
 pub(super) const BLOCKS_MAX: usize = 64 << 20;
 
 /// The most block hashes in one message.
-const MESSAGE_BLOCKS_MAX: usize = 4_096;
+pub(super) const MESSAGE_BLOCKS_MAX: usize = 4_096;
 
 /// The stamp of a file that the next pass must read.
 pub(super) const UNSTAMPED: u64 = 0;
@@ -22,12 +23,24 @@ pub(super) const UNSTAMPED: u64 = 0;
 /// The same, for a file whose hashes come from the copy's disk.
 pub(super) const DESCRIBED: u64 = 1;
 
+/// The same, for a file of which the copy has only listed the size and the metadata.
+pub(super) const LISTED: u64 = 2;
+
+/// In place of the hash of a block whose content in the copy is not known.
+pub(super) const UNKNOWN: [u8; 8] = [0xff; 8];
+
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     pub(super) seed: u64,
     pub(super) roots: Vec<Entry>,
     /// The copy has the last write of every file that is older than this time on the source.
     pub(super) source_clock: u64,
+    /// The same for [`LISTED`] files, which a pass does not read if they are older.
+    pub(super) listed_clock: u64,
+    /// On the copy's node: the keys of the roots whose files are listed without reading them.
+    pub(super) listed_roots: Vec<Vec<u8>>,
+    /// `None` unless a comparison in slices is unfinished.
+    pub(super) comparison: Option<Comparison>,
     /// How long a write may be in progress, in microseconds.
     pub(crate) write_time: u64,
     pub(super) clock_offset: i128,
@@ -65,6 +78,15 @@ impl Index {
     /// Makes both nodes read all their files in the next round, which also checks the write hint.
     pub(crate) const fn require_comparison(&mut self) {
         self.token = 0;
+    }
+
+    /// Starts a comparison in slices, unless one is unfinished.
+    pub(crate) fn start_comparison(&mut self) {
+        self.comparison.get_or_insert_default();
+    }
+
+    pub(crate) const fn is_comparing(&self) -> bool {
+        self.comparison.is_some()
     }
 
     pub(super) fn send(&self, channel: &mut Channel<'_>) -> Result<(), PassError> {
@@ -136,11 +158,12 @@ fn receive_entries(
                 if name.len() < 256 && blocks.is_sorted_by(|a: &Block, b| a.0 < b.0) =>
             {
                 totals.0 += 1;
+                let is_listed = blocks.first().is_some_and(|(_, hash)| *hash == UNKNOWN);
                 let (name, blocks) = (name.into(), std::mem::take(&mut blocks).into());
                 let children = receive_entries(channel, depth + 1, totals)?.into();
                 entries.push(Entry {
                     name,
-                    stamp: DESCRIBED,
+                    stamp: if is_listed { LISTED } else { DESCRIBED },
                     header,
                     blocks,
                     watch: None,

@@ -7,7 +7,7 @@
 //! without a pause if the last pass shows that one would exceed its limit.
 //!
 //! `exchange` carries a round to another node, `apply` writes it there, and `undo` makes that
-//! reversible.
+//! reversible. Between rounds, `comparison` checks the content of both disks against each other.
 //!
 //! Blocks have 16 KiB. `stamp` tells which files have changed, and `hint` where. Without the hint,
 //! a pause grows with the size of the recently written files. A renamed file is sent again. An idle
@@ -18,11 +18,13 @@
 mod apply;
 mod blocks;
 mod change;
+pub(crate) mod comparison;
 pub(crate) mod counters;
 pub(crate) mod exchange;
 pub(crate) mod hint;
 mod index;
 pub(crate) mod links;
+pub(crate) mod query;
 mod scan;
 mod spool;
 mod stamp;
@@ -110,11 +112,9 @@ impl Source<'_> {
         let limit = if self.pause_max.is_zero() { Duration::MAX } else { self.pause_max };
         let goal = if limit == DEFAULT_PAUSE_MAX.as_std() { SHORT_PAUSE.as_std() } else { limit };
         index.hints.begin_round();
-        let mut summary = Summary {
-            source_clock: stamp::now().saturating_sub(index.write_time),
-            ..Summary::default()
-        };
+        let mut summary = Summary::default();
         for number in 1..=PASSES_MAX {
+            summary.source_clock = stamp::now().saturating_sub(index.write_time);
             summary.captured_after = elapsed(start);
             let mode =
                 if number > 1 && estimate_before > goal / 2 { Mode::Trial } else { Mode::Plain };

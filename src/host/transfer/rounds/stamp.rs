@@ -53,7 +53,7 @@ pub(super) fn is_reliable(file: &File) -> io::Result<bool> {
     Ok(RELIABLE_FILE_SYSTEMS.contains(&magic))
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Status {
     pub(super) inode: (u64, u64),
     pub(super) size: u64,

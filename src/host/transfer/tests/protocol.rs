@@ -217,6 +217,20 @@ fn the_messages_of_a_switchover_keep_their_encoding() {
     assert_eq!(postcard::to_stdvec(&Message::History(Box::default())).unwrap()[0], 21);
 }
 
+#[test]
+fn the_messages_of_a_comparison_keep_their_encoding() {
+    use crate::host::transfer::rounds::query::{Query, Response};
+    let messages = [
+        RoundMessage::Query(Query { path: b"a".to_vec(), blocks: 2..3 }),
+        RoundMessage::Response(Response { header: 4, blocks: vec![(5, [6; 8])] }),
+        RoundMessage::Comparing,
+    ];
+    let encoded = postcard::to_stdvec(&messages).unwrap();
+    assert_eq!(encoded, [8, 1, b'a', 2, 3, 9, 4, 1, 5, 6, 6, 6, 6, 6, 6, 6, 6, 10]);
+    let actions = [NodeAction::SendSlice(Span(7)), NodeAction::ReceiveSlice];
+    assert_eq!(postcard::to_stdvec(&actions).unwrap(), [16, 7, 17]);
+}
+
 fn standby_requests(holder: NodeId, data: &[String]) -> [Message; 9] {
     use NodeAction::*;
     let round = Round {
@@ -226,6 +240,7 @@ fn standby_requests(holder: NodeId, data: &[String]) -> [Message; 9] {
         max_pause: Span(3),
         history_bytes: 4,
         is_compact: true,
+        has_slices: true,
     };
     let actions = [
         CheckDisk,

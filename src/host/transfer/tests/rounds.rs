@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::mutate::{mutate, random_bytes};
 use super::snapshot::without_holes;
@@ -19,9 +19,9 @@ use crate::base::time::{Span, Wall};
 use crate::host::os::tree::remove_tree;
 use crate::host::transfer::metadata::Metadata;
 use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::replica::{Members, Memory, Replica};
+use crate::host::transfer::replica::{Members, Memory, Reception, Replica};
 use crate::host::transfer::rounds::{
-    self, Applier, Change, Index, Sink, Source, Tree, WhilePaused, exchange, links,
+    self, Applier, Change, Index, Sink, Source, Tree, WhilePaused, comparison, exchange, links,
 };
 use crate::host::transfer::{Channel, Compressor, PassError, Space};
 use crate::model::restore_point::Reason;
@@ -34,7 +34,10 @@ pub(super) struct Pair {
     /// The group's only member.
     name: &'static str,
     pub(super) index: Index,
-    memory: Memory,
+    pub(super) memory: Memory,
+    /// The leader runs slices.
+    pub(super) has_slices: bool,
+    pub(super) expects_copy: bool,
     seconds: u64,
     pub(super) cut_after: usize,
     reserve: u64,
@@ -58,6 +61,8 @@ impl Pair {
             name: NAME,
             index,
             memory,
+            has_slices: false,
+            expects_copy: false,
             seconds: 0,
             cut_after: usize::MAX,
             reserve: 0,
@@ -84,7 +89,9 @@ impl Pair {
             history_bytes: self.history_bytes,
             // A history has both kinds of log after an upgrade.
             is_compact: !self.seconds.is_multiple_of(100),
+            has_slices: self.has_slices,
         };
+        let reception = Reception { id: 1, round, expects_copy: self.expects_copy };
         let (tree, mut replica) =
             (Tree::default().with(self.name, self.trees.source.clone()), self.replica());
         let source = Source {
@@ -99,7 +106,7 @@ impl Pair {
             let receiver = scope.spawn(move || {
                 let members = Members::from([(name.to_owned(), <_>::default())]);
                 replica.receive(
-                    (1, &round),
+                    reception,
                     members,
                     memory,
                     reserve,
@@ -135,6 +142,35 @@ impl Pair {
             Ok(())
         })?;
         Ok(has_paused.get())
+    }
+
+    /// Runs the shortest slice of a comparison, which is one query.
+    pub(super) fn slice(&mut self) {
+        let tree = Tree::default().with(self.name, self.trees.source.clone());
+        let (replica, memory) = (self.replica(), &self.memory);
+        let (sending, receiving) = UnixStream::pair().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                replica
+                    .receive_slice(memory, &mut Channel::new(&mut &receiving, &mut &receiving))
+                    .unwrap();
+            });
+            let (mut input, mut output) = (&sending, &sending);
+            let mut channel = Channel::new(&mut input, &mut output);
+            comparison::send(&tree, &mut self.index, Instant::now(), &mut channel).unwrap();
+            channel.flush().unwrap();
+        });
+    }
+
+    /// Compares all files, and returns the number of slices.
+    pub(super) fn compare_in_slices(&mut self) -> usize {
+        self.index.start_comparison();
+        let mut slices = 0;
+        while self.index.is_comparing() {
+            self.slice();
+            slices += 1;
+        }
+        slices
     }
 
     /// Runs a round that sends all changes, and does not end.
@@ -184,6 +220,7 @@ fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
         let (source, outside) = (pair.trees.source.clone(), pair.trees.outside.clone());
         let change = |count| mutate(&source, &outside, &mut rng.borrow_mut(), count);
         let (draw, mut expected) = (|limit| rng.borrow_mut().below(limit), BTreeMap::new());
+        pair.has_slices = seed % 3 > 0;
         change(30);
         for _ in 0..20 {
             change(8);
@@ -194,6 +231,7 @@ fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
                 2 => pair.reserve = u64::MAX,
                 3 => pair.pause_max = Duration::from_micros(draw(5_000)),
                 4 | 5 => settle(),
+                6 => pair.index = Index::new().unwrap(),
                 _ => {}
             }
             let instant = RefCell::new(without_holes(&source));
@@ -220,6 +258,10 @@ fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
                 failed += 1;
             } else {
                 expected.insert(pair.replica().state.points.last().unwrap().number, instant.take());
+                if pair.has_slices {
+                    pair.index.start_comparison();
+                    (0..draw(40)).for_each(|_| pair.slice());
+                }
             }
         }
         let replica = pair.replica();
@@ -308,10 +350,17 @@ fn a_damaged_log_or_copy_is_refused_and_the_next_comparison_repairs_the_copy() {
     let rewound =
         replica.rewind(replica.point(1).unwrap(), &mut Applier::for_replay(&Tree::default()));
     assert!(rewound.unwrap_err().to_string().contains("is missing or damaged"));
-    fs::remove_file(pair.copied("db")).unwrap();
+    // The copy loses the file after the round has counted its files.
+    fs::write(pair.trees.source.join("hot"), "new").unwrap();
+    pair.write_time = 50_000_000;
+    let (copy, original) = (pair.copied("db"), File::open(pair.trees.source.join("db")).unwrap());
+    let lost = pair.round_with(&|work| {
+        fs::remove_file(&copy).and_then(|()| original.set_modified(std::time::UNIX_EPOCH)).unwrap();
+        work();
+        Ok(())
+    });
+    assert!(lost.unwrap_err().to_string().contains("has lost files"));
     assert!(replica.require_complete().unwrap_err().to_string().contains("is damaged"));
-    File::open(pair.trees.source.join("db")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-    assert!(pair.round().unwrap_err().to_string().contains("has lost files"));
     pair.round().unwrap();
     let first = pair.replica().require_complete().unwrap().clone();
     assert_eq!((first.number, first.reason), (1, Reason::Repair), "the history is dropped");

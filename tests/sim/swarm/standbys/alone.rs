@@ -28,6 +28,17 @@ pub(crate) const REQUIRED_EVENTS: &[&str] = &[
 ];
 
 pub(crate) fn run(options: &RunOptions) -> RunStats {
+    let mut world = two_managers_with_a_writer(options);
+    for delay in [None, Some(DELAY)] {
+        world.set_start_alone_after(delay);
+        world.boot_holder_alone(delay);
+    }
+    (0..6).for_each(|_| world.cut_power_in_a_promotion());
+    world.return_after_a_takeover(options.seed.is_multiple_of(2));
+    RunStats { span: Span(world.now.0), counts: world.counts }
+}
+
+pub(super) fn two_managers_with_a_writer(options: &RunOptions) -> World {
     let base = Scenario { moves: true, standbys: true, quorum_loss: true, ..Scenario::default() };
     let mut world = World::new(options, Scenario { two_managers: true, ..base });
     world.wait_until("the second manager", |it| {
@@ -40,13 +51,7 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     let Ok(command) = world.up(vec![service]) else { panic!("the deploy is refused") };
     world.script.extend(command);
     world.settle_writer();
-    for delay in [None, Some(DELAY)] {
-        world.set_start_alone_after(delay);
-        world.boot_holder_alone(delay);
-    }
-    (0..6).for_each(|_| world.cut_power_in_a_promotion());
-    world.return_after_a_takeover(options.seed.is_multiple_of(2));
-    RunStats { span: Span(world.now.0), counts: world.counts }
+    world
 }
 
 impl World {
@@ -59,7 +64,7 @@ impl World {
         assert!(is_done(self), "liveness_two_managers: {what}: {}", self.describe());
     }
 
-    fn pass(&mut self, span: Span) {
+    pub(super) fn pass(&mut self, span: Span) {
         self.run_until(self.now + span, |_| false);
     }
 
@@ -78,15 +83,21 @@ impl World {
     }
 
     /// The standby, with the machines of its holder and of its copy.
-    fn roles(&self) -> (Standby, usize, usize) {
+    pub(super) fn roles(&self) -> (Standby, usize, usize) {
         let record = self.reference.store.standbys().remove(0);
         let holder = self.machine_index(record.copied.holder).expect("the holder exists");
         (record, holder, 1 - holder)
     }
 
     fn set_start_alone_after(&mut self, start_alone_after: Option<Span>) {
-        let settings =
-            Settings { interval: Span::from_secs(2), start_alone_after, ..<_>::default() };
+        self.set_standby(Settings {
+            interval: Span::from_secs(2),
+            start_alone_after,
+            ..<_>::default()
+        });
+    }
+
+    pub(super) fn set_standby(&mut self, settings: Settings) {
         let (name, wanted) = (GROUPS[0][0].to_owned(), Vec::new());
         let add = StandbyCommand::Add { name, node: None, settings, excluded: None, wanted };
         self.script.push_back(Command::Standby(add));

@@ -128,6 +128,29 @@ impl World {
         Progress { active_ticks, elections: self.reference.last.1 }
     }
 
+    /// For how long the holder has written since the copy's last round, and how much older than its
+    /// maximum age the elections since then allow the copy to be.
+    pub(super) fn age_of_copy(&self, record: &Standby) -> Option<(Span, Span)> {
+        let disk = &self.machines[self.machine_index(record.node)?].runtime.volumes;
+        let replica = disk.replicas.get(&record.name).filter(|replica| replica.id == record.id)?;
+        let (then, now) = (replica.points.last()?.progress, self.progress_of(&record.name));
+        let age = Span(TICK.0 * (now.active_ticks - then.active_ticks));
+        Some((age, Span(AGE_PER_ELECTION.0 * (now.elections - then.elections))))
+    }
+
+    pub(super) fn invariant_a_current_copy_is_young(&self) {
+        for record in self.reference.store.standbys() {
+            let is_current = record.state() == StandbyState::Current;
+            let Some((age, added)) = self.age_of_copy(&record).filter(|_| is_current) else {
+                continue;
+            };
+            assert!(
+                age <= record.settings.max_age() + added + DETECTION_DELAY,
+                "invariant_a_current_copy_is_young: {age:?} {record:?}"
+            );
+        }
+    }
+
     pub(super) fn record_restore_point(&mut self, operation: &Operation, files: Files) {
         self.standbys.groups[group_of(&operation.name)].restores.insert(operation.step, files);
     }

@@ -3,8 +3,10 @@
 //! This file adds the scenario's faults. [`user`] sends the commands, [`operations`] carries the
 //! coordinator's operations to the [`hosts`], and [`invariants`] follows the data. [`leases`]
 //! checks that short outages stop no task. [`planned`] covers switchovers and shutdowns.
-//! [`rollback`] makes publications fail. [`alone`] is a scenario of its own, with two managers.
+//! [`rollback`] makes publications fail.
+//! [`alone`] and [`age`] are scenarios of their own, with two managers.
 
+pub(crate) mod age;
 pub(crate) mod alone;
 pub(super) mod hosts;
 mod invariants;
@@ -72,6 +74,9 @@ pub(super) struct Standbys {
     groups: [invariants::Group; GROUPS.len()],
     leases: leases::Leases,
     switchovers: rollback::Switchovers,
+    /// The longest pause or stall of a round, if the disks are slow.
+    stall_millis_max: Option<u64>,
+    last_round_start: Time,
     /// The node that waits for its last rounds, and the serial number of its request.
     shutdown: Option<(NodeId, u64)>,
     /// When the volumes of a node are read-only. That happens once in a run.
@@ -92,6 +97,7 @@ impl World {
         self.schedule(TICK, Event::StandbyTick);
         self.record_present_nodes();
         self.poll_last_rounds();
+        self.invariant_a_current_copy_is_young();
         for machine in 0..self.machines.len() {
             let tasks = Vec::from_iter(self.machines[machine].runtime.running().map(|it| it.0));
             tasks.into_iter().for_each(|task| self.write_group(machine, task));

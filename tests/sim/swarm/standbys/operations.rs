@@ -4,6 +4,7 @@
 //! the changes of a restore pass through the leader, and so end with it.
 
 use skep::base::id::NodeId;
+use skep::base::time::Span;
 use skep::logic::node;
 use skep::logic::standby::io::{Action, Input, Operation};
 use skep::logic::volume_moves::io::Failure;
@@ -22,6 +23,8 @@ pub(crate) struct Call {
     daemons: Result<Vec<u64>, Failure>,
     /// What a round has captured, and has yet to commit.
     captured: Option<Point>,
+    /// How long the first step takes. For a round, all of that counts as its pause.
+    pause: Span,
 }
 
 impl World {
@@ -34,7 +37,16 @@ impl World {
         let previous = self.standbys.running.insert((leader, incarnation, operation.id), false);
         assert!(previous.is_none(), "invariant_a_standby_has_one_operation: {operation:?}");
         let daemons = self.reach_daemons(leader, &operation);
-        self.delay_call(Box::new(Call { leader, incarnation, operation, daemons, captured: None }));
+        let pause = self.step_time(&operation.action);
+        let delay = match operation.action {
+            Action::Slice(length) => length + Span(pause.0 / 10),
+            _ => pause,
+        };
+        if matches!(operation.action, Action::Round(_)) {
+            self.standbys.last_round_start = self.now;
+        }
+        let call = Call { leader, incarnation, operation, daemons, captured: None, pause };
+        self.schedule(delay, Event::StandbyCall(Box::new(call)));
     }
 
     pub(in crate::swarm) fn cancel_standby_operation(&mut self, leader: usize, id: u64) {
@@ -46,14 +58,19 @@ impl World {
     pub(in crate::swarm) fn continue_standby_call(&mut self, mut call: Box<Call>) {
         let result = self.perform_call(&mut call);
         if call.captured.is_some() {
-            return self.delay_call(call);
+            let stall = self.step_time(&call.operation.action);
+            return self.schedule(stall, Event::StandbyCall(call));
         }
-        let Call { leader, incarnation, operation, .. } = *call;
+        let Call { leader, incarnation, operation, pause, .. } = *call;
+        // Most rounds and slices leave a comparison unfinished.
+        let is_comparing = matches!(operation.action, Action::Round(_) | Action::Slice(_));
+        let has_more_work = is_comparing && !pause.0.is_multiple_of(4);
+        let summary = Summary { pause, has_more_work, ..Summary::default() };
         trace!(self.now, "{leader} ends {operation:?}: {result:?}");
         let result = if self.faults_enabled && self.rng.one_in(20) {
             Err(Failure::Disconnected(operation.standby))
         } else {
-            self.reach_daemons(leader, &operation).and(result).map(|()| Summary::default())
+            self.reach_daemons(leader, &operation).and(result).map(|()| summary)
         };
         let (event, delay) =
             (MachineEvent::StandbyResult(operation.id, Box::new(result)), self.random_delay(5));
@@ -71,10 +88,13 @@ impl World {
     }
 
     /// A slow step outlasts an election.
-    fn delay_call(&mut self, call: Box<Call>) {
+    fn step_time(&mut self, action: &Action) -> Span {
         let is_slow = self.faults_enabled && self.rng.one_in(20);
-        let delay = self.random_delay(if is_slow { 5_000 } else { 150 });
-        self.schedule(delay, Event::StandbyCall(call));
+        let usual = match action {
+            Action::Round(_) => self.standbys.stall_millis_max.unwrap_or(150),
+            _ => 150,
+        };
+        self.random_delay(if is_slow { 5_000 } else { usual })
     }
 
     fn perform_call(&mut self, call: &mut Call) -> Result<(), Failure> {
@@ -107,6 +127,10 @@ impl World {
             (Action::OnStandby(action), _) => {
                 self.serve_standby(operation.standby, operation, *action)
             }
+            (Action::Slice(_), _) => {
+                self.count("slices of comparisons");
+                Ok(())
+            }
             // Simulated tasks never wait for an image.
             (Action::Prefetch(_), _) => Ok(()),
         }
@@ -114,7 +138,7 @@ impl World {
 
     fn reach_daemons(&self, leader: usize, operation: &Operation) -> Result<Vec<u64>, Failure> {
         let nodes: &[NodeId] = match operation.action {
-            Action::Round(_) | Action::StageRestore(_) | Action::CopyHistory => {
+            Action::Round(_) | Action::Slice(_) | Action::StageRestore(_) | Action::CopyHistory => {
                 &[operation.holder, operation.standby]
             }
             Action::OnHolder(_) => &[operation.holder],

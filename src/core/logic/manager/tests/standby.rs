@@ -324,35 +324,38 @@ fn a_promotion_aborts_if_data_joins_the_group_while_its_tasks_stop() {
 }
 
 #[test]
-fn long_pauses_take_a_hundredth_of_the_time_and_leave_the_copy_current() {
-    // The limit, the pause of each round in milliseconds, and the rounds in half an hour.
-    for (max_pause, pause, expected) in [(None, 200, 30), (None, 4_000, 5), (Some(10), 4_000, 30)] {
+fn a_round_starts_every_minute_whatever_the_pause_and_long_pauses_are_reported() {
+    // The pause of each round in milliseconds, and the share of the time that is reported.
+    for (pause, reported) in [(200, None), (3_000, None), (4_000, Some(7)), (15_000, Some(25))] {
         let (mut swarm, mut coordinator) = (Swarm::with_standby(None), Coordinator::default());
-        let default = Settings::default();
-        let settings =
-            Settings { max_pause: max_pause.map_or(default.max_pause, Span::from_secs), ..default };
-        let (name, wanted) = ("data".to_owned(), Vec::new());
-        swarm
-            .execute(Command::Standby(StandbyCommand::Add {
-                name,
-                node: None,
-                settings,
-                excluded: None,
-                wanted,
-            }))
-            .unwrap();
         let summary = Summary { pause: Span::from_millis(pause), ..Summary::default() };
-        for _ in 0..180 {
-            swarm.coordinate_with(&mut coordinator, 10, None, summary);
-            assert_eq!(swarm.standby().copied.freshness, Freshness::Current);
+        for minute in 1..=10 {
+            swarm.coordinate_with(&mut coordinator, 60, None, summary);
+            let status = coordinator.status(swarm.0.wall().mono).remove(0);
+            assert_eq!(status.rounds, minute, "{pause}");
+            assert_eq!(status.pause_percent, reported.filter(|_| minute > 3), "{pause}");
         }
-        assert_eq!(
-            coordinator.status(swarm.0.wall().mono)[0].rounds,
-            expected,
-            "{max_pause:?}, {pause}"
-        );
+        swarm.coordinate(&mut coordinator, 60, None);
+        assert_eq!(coordinator.status(swarm.0.wall().mono)[0].pause_percent, None);
     }
-    let frequent = Settings { interval: Span::from_secs(1), ..Settings::default() };
-    let spacing = [200, 300, 2_000].map(|pause| frequent.spacing(Span::from_millis(pause)));
-    assert_eq!(spacing, [1_000, 1_200, 8_000].map(Span::from_millis));
+}
+
+#[test]
+fn with_default_settings_a_copy_is_behind_after_90_seconds_whatever_the_last_pause() {
+    let (mut swarm, mut coordinator) = (Swarm::with_standby(None), Coordinator::default());
+    let summary = Summary { pause: Span::from_secs(8), ..Summary::default() };
+    swarm.coordinate_with(&mut coordinator, 1, None, summary);
+    // The next round starts, and does not end.
+    for age in 1..=90 {
+        assert_eq!(swarm.standby().copied.freshness, Freshness::Current, "{age}");
+        let mut out = Vec::new();
+        coordinator.step(swarm.0.wall(), Input::Tick, Some(&swarm.0.manager), &mut out);
+        for output in out {
+            if let Output::Submit(_, command) = output {
+                swarm.execute(Command::Standby(command)).unwrap();
+            }
+        }
+        swarm.0.advance(1);
+    }
+    assert_eq!(swarm.standby().copied.freshness, Freshness::Behind);
 }

@@ -343,7 +343,14 @@ impl Tracker {
                 kind = FailureKind::Destination;
             }
             Action::OnStandby(NodeAction::PublishWithHistory) => kind = FailureKind::Destination,
-            Action::Prefetch(image) => self.rounds.end_fetch(now, image, result.clone().err()),
+            Action::Prefetch(image) => {
+                self.rounds.end_fetch(now, image, &result);
+                // The other images wait, so that they delay no round and do not compete for the disk.
+                if result.as_ref().is_ok_and(|summary| summary.has_more_work) {
+                    self.job.clear();
+                }
+            }
+            Action::Slice(_) => self.rounds.end_slice(now, &result),
             Action::Round(_) => {
                 self.rounds.end(now, &self.record, result.clone(), kind);
                 if result.is_ok() {
@@ -452,6 +459,7 @@ impl Tracker {
             last_round,
             rounds: self.rounds.count,
             duration: self.rounds.duration,
+            pause_percent: self.rounds.pauses.lasting_percent(),
             can_copy,
             stop_after: self.plan.leases.iter().map(|it| it.stop_after()).min(),
             kill_after: self.plan.leases.iter().map(|it| it.kill_after()).max(),

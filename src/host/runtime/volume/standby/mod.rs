@@ -28,16 +28,17 @@ use crate::base::collections::BTreeMap;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::sync::Mutex;
+use crate::base::time::Span;
 use crate::base::units::bytes_size;
 use crate::host::images::Limits;
 use crate::host::runtime::Runtime;
 use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::transfer::replica::{Member, Members, Memory, Replica};
+use crate::host::transfer::replica::{Member, Members, Memory, Reception, Replica};
 use crate::host::transfer::rounds::counters::Counters;
 use crate::host::transfer::rounds::exchange::{self, RoundMessage};
 use crate::host::transfer::rounds::hint::Hints;
-use crate::host::transfer::rounds::{Index, Source, Tree, Wear};
-use crate::host::transfer::{Channel, Compressor, Message, PassError, Usage, WITH_COMPRESSION};
+use crate::host::transfer::rounds::{Index, Source, Tree, Wear, comparison};
+use crate::host::transfer::{Channel, Compressor, Message, PassError, Usage, with_features};
 use crate::model::restore_point::Reason;
 use crate::model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
 use crate::model::volume::{argument, describe, is_bind};
@@ -87,17 +88,27 @@ impl Runtime {
         request.data.iter().filter(|it| !is_bind(it)).try_for_each(|it| check_name(it))?;
         let subject = match request.action {
             CheckDisk => return request.data.iter().try_for_each(|it| volumes.check_disk(it)),
-            SendRound(_) | ReceiveRestore | ApplyRestore => format!("/holder/{}", request.id),
+            SendRound(_) | SendSlice(_) | ReceiveRestore | ApplyRestore => {
+                format!("/holder/{}", request.id)
+            }
             _ => turn_name(&volumes.replica_dir(&request.name)),
         };
         let _turn = volumes.transfers.take_over(&subject, socket)?;
         match request.action {
             CheckDisk => Ok(()),
-            SendRound(round) => self.send_round(request, &round, channel),
+            SendRound(round) => {
+                self.send_round(request, &with_features(round, channel.data()), channel)
+            }
             ReceiveRound(round) => {
                 // The disk with a former holder's files may have been mounted after the claims came.
                 self.set_superseded_aside();
-                volumes.receive_round(request, &round, channel)
+                volumes.receive_round(request, &with_features(round, channel.data()), channel)
+            }
+            SendSlice(length) => volumes.send_slice(request, length, channel),
+            ReceiveSlice => {
+                let memory = volumes.standbys.received.lock().get(&request.name).cloned();
+                Replica::open(volumes.replica_dir(&request.name))?
+                    .receive_slice(&memory.unwrap_or_default(), channel)
             }
             CheckCopy => self.check_copy(request).map(drop),
             CheckDestination => volumes.check_destinations(request),
@@ -127,7 +138,7 @@ impl Runtime {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let (volumes, data) = (&self.volumes, &request.data);
-        channel.compressor = (channel.data() == WITH_COMPRESSION).then(|| Compressor::new(1));
+        channel.compressor = round.is_compact.then(|| Compressor::new(1));
         let identify = || -> Result<_, PassError> {
             volumes.check_sources(data, round.reason)?;
             volumes.check_not_restoring(request)?;
@@ -142,13 +153,14 @@ impl Runtime {
             let size = volumes.size_if_new(name).map(u64::to_le_bytes);
             channel.send_data(&Message::Member(member.clone()), size.as_slice().as_flattened())?;
         }
-        // A comparison takes long, so it waits for a round that no task waits for.
-        let may_compare =
-            round.reason == Reason::Interval && round.max_pause.as_std() < COMPARISON_INTERVAL;
         let known = volumes.standbys.sent.lock().remove(&request.id);
         let mut sent = known.map_or_else(|| volumes.new_index(), Ok)?;
-        if may_compare && sent.compared.elapsed() >= COMPARISON_INTERVAL {
-            sent.index.require_comparison();
+        if round.is_routine() && sent.compared.elapsed() >= COMPARISON_INTERVAL {
+            if round.has_slices {
+                sent.index.start_comparison();
+            } else {
+                sent.index.require_comparison();
+            }
             sent.compared = Instant::now();
         }
         sent.data.clone_from(data);
@@ -168,12 +180,13 @@ impl Runtime {
             }
             if identify()? == identity { Ok(()) } else { Err(replaced()) }
         });
+        let needs_slices = round.has_slices && sent.index.is_comparing();
         volumes.standbys.sent.lock().insert(request.id, sent);
         // The standby may have been removed during the round.
         if result.is_err() || data.iter().any(|it| volumes.claim(it).is_some()) {
             volumes.drop_indexes(&|name| volumes.claim(name).is_some_and(|it| it.has_standby));
         }
-        result.and_then(|_| channel.expect(&Message::Done))
+        result.and_then(|_| end_request(needs_slices, channel))
     }
 
     /// Calls `work` while the writers of these volumes and bind sources are paused.
@@ -189,6 +202,25 @@ impl Runtime {
 }
 
 impl Volumes {
+    fn send_slice(
+        &self,
+        request: &NodeRequest,
+        length: Span,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let deadline = Instant::now() + length.as_std();
+        self.check_sources(&request.data, Reason::Interval)?;
+        let tree = self.live_tree(&request.data, None)?;
+        let sent = self.standbys.sent.lock().remove(&request.id);
+        let mut sent = sent.ok_or_else(|| PassError::Busy("no round has run yet".to_owned()))?;
+        let result = comparison::send(&tree, &mut sent.index, deadline, channel);
+        let needs_slices = sent.index.is_comparing();
+        self.standbys.sent.lock().insert(request.id, sent);
+        // The standby may have been removed during the slice.
+        self.drop_indexes(&|name| self.claim(name).is_some_and(|claim| claim.has_standby));
+        result.and_then(|()| end_request(needs_slices, channel))
+    }
+
     fn new_index(&self) -> Result<Sent, PassError> {
         let mut index = Index::new()?;
         index.hints = Hints::new(self.root.join(HINT_MARKER));
@@ -288,7 +320,6 @@ impl Volumes {
         round: &Round,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
-        let round = &Round { is_compact: channel.data() == WITH_COMPRESSION, ..*round };
         let written = Wear::written_by_thread();
         let (mut members, mut sizes) = (Members::new(), Vec::new());
         for name in &request.data {
@@ -309,7 +340,10 @@ impl Volumes {
         (replica.state.name, replica.state.node) = (request.name.clone(), self.node_id());
         self.check_space(&replica, &sizes)?;
         let mut memory = self.standbys.received.lock().remove(&request.name).unwrap_or_default();
-        let result = replica.receive((request.id, round), members, &mut memory, reserve(), channel);
+        // A last round repairs the copy instead, because the services are waiting.
+        let expects_copy = request.last_change > 0 && round.has_slices && round.is_routine();
+        let reception = Reception { id: request.id, round: *round, expects_copy };
+        let result = replica.receive(reception, members, &mut memory, reserve(), channel);
         self.standbys.received.lock().insert(request.name.clone(), memory);
         let daily_bytes = written.and_then(|it| self.add_wear(request, it, result.is_ok()));
         result?;
@@ -387,6 +421,14 @@ impl Volumes {
             self.get(name).map(|it| (it.labels, it.created.0)).unwrap_or_default();
         Member { labels, created_us, stamp }
     }
+}
+
+/// Ends a round or a slice on the holder, once the standby has ended it.
+fn end_request(needs_slices: bool, channel: &mut Channel<'_>) -> Result<(), PassError> {
+    if needs_slices {
+        channel.send(&Message::Round(RoundMessage::Comparing))?;
+    }
+    channel.expect(&Message::Done)
 }
 
 /// The name under which requests take turns at a copy. No volume has it.

@@ -112,7 +112,10 @@ impl Volumes {
         self.standbys.received.lock().remove(&request.name);
         let mut empty = State::default();
         (empty.id, empty.name, empty.node) = (request.id, request.name.clone(), self.node_id());
-        Replica::open(self.replica_dir(&request.name))?.receive_history(empty, reserve(), channel)
+        let mut replica = Replica::open(self.replica_dir(&request.name))?;
+        let memory = replica.receive_history(empty, reserve(), channel)?;
+        self.standbys.received.lock().insert(request.name.clone(), memory);
+        Ok(())
     }
 
     /// Deletes the history that the new holder has kept for the old one.

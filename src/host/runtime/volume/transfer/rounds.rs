@@ -92,7 +92,8 @@ impl Session<'_> {
                 tree.sync()?;
                 begin.describe(tree.clone(), 0, channel)?;
             }
-            (last, token) = (exchange::receive(&mut applier, channel)?, begin.next_token);
+            last = exchange::receive(&begin, tree, &mut applier, channel)?;
+            token = begin.next_token;
             channel.send(&Message::Accept)?;
         };
         if !is_final {

@@ -1,6 +1,9 @@
 //! Compares the content of a regular file with the index: all of it, or the blocks of the hint.
 
+use std::fs::File;
 use std::io;
+use std::ops::Range;
+use std::time::Instant;
 
 use nix::sys::stat::fstat;
 use rustix::fs::{Advice, fadvise};
@@ -10,7 +13,8 @@ use crate::host::transfer::content::{BLOCK_BYTES, ChunkBuffer};
 use crate::host::transfer::rounds::Change;
 use crate::host::transfer::rounds::blocks::{self, Content, READ_BLOCKS, ZEROS};
 use crate::host::transfer::rounds::hint::{BlockSet, Watch};
-use crate::host::transfer::rounds::index::Block;
+use crate::host::transfer::rounds::index::{Block, UNKNOWN};
+use crate::host::transfer::rounds::query::{Query, positions};
 use crate::host::transfer::rounds::stamp::Status;
 use crate::model::standby::Method;
 
@@ -66,6 +70,44 @@ impl Scanner<'_> {
         Ok(())
     }
 
+    /// Starts to watch a file that the copy has, so that its first change is not a reason to read it.
+    pub(super) fn watch_unread(
+        &mut self,
+        directory: &File,
+        content: &Content,
+        status: &Status,
+    ) -> Option<Box<Watch>> {
+        let mut watch = self.hints.watch(directory, content, false)?;
+        watch.changes(content, &[], false).ok()?;
+        watch.finish();
+        // The watch knows nothing of a write that began before it.
+        (Status::of(&fstat(&content.file).ok()?) == *status).then_some(watch)
+    }
+
+    /// Hashes a range of blocks. Meanwhile, the copy's node hashes those that `known` lacks. During a
+    /// pause it cannot be asked, and such blocks are sent.
+    fn hash_window(
+        &mut self,
+        content: &Content,
+        known: &mut Vec<Block>,
+        range: Range<u32>,
+    ) -> Result<Vec<u64>, Stop> {
+        let window = positions(known, &range);
+        let has_unknown = known[window.clone()].iter().any(|(_, hash)| *hash == UNKNOWN);
+        // An older release lists no files, and cannot respond.
+        let can_ask = has_unknown && self.index.listed_clock > 0;
+        let Some(peer) = self.sink.peer().filter(|_| can_ask) else {
+            return Ok(content.hashes(range, self.index.seed, self.threads, self.deadline)?);
+        };
+        let query = Query { path: self.path.clone(), blocks: range.clone() };
+        peer.ask(&query)?;
+        let hashes = content.hashes(range, self.index.seed, self.threads, self.deadline);
+        let start = Instant::now();
+        known.splice(window, peer.response(&query)?.blocks);
+        self.avoidable_time += start.elapsed();
+        Ok(hashes?)
+    }
+
     fn compare_hinted(
         &mut self,
         content: &Content,
@@ -96,15 +138,13 @@ impl Scanner<'_> {
         must_match: bool,
         mut differing: Option<&mut BlockSet>,
     ) -> Result<(), Stop> {
-        let (count, seed) = (blocks::count(content.size), self.index.seed);
+        let count = blocks::count(content.size);
         let (mut start, mut buffer) = (0, ChunkBuffer::default());
         while start < count {
             let next_known = known.get(find(known, start).0).map_or(count, |it| it.0);
             start = content.next_data(start)?.min(next_known);
             let end = count.min(start + WINDOW_BLOCKS);
-            for (number, hash) in
-                (start..).zip(content.hashes(start..end, seed, self.threads, self.deadline)?)
-            {
+            for (number, hash) in (start..).zip(self.hash_window(content, known, start..end)?) {
                 if find(known, number).1.unwrap_or(ZEROS) == hash {
                     continue;
                 }

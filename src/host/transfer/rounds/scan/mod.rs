@@ -16,7 +16,7 @@ use rustix::fs::{Advice, Dir, fadvise};
 
 use super::blocks::{self, Content};
 use super::hint::Hints;
-use super::index::{BLOCKS_MAX, DESCRIBED, Entry, FILES_MAX, Index, UNSTAMPED};
+use super::index::{BLOCKS_MAX, DESCRIBED, Entry, FILES_MAX, Index, LISTED, UNKNOWN, UNSTAMPED};
 use super::stamp::{self, Status};
 use super::tree::{self, DEPTH_MAX};
 use super::{Change, PAUSE_SETTING, RoundError, Sink, Tree, links};
@@ -98,6 +98,7 @@ pub(super) fn scan(
         deadline,
         threads: cores.map_or(1, |it| it.get().min(THREADS_MAX)),
         is_reliable: false,
+        is_listing: false,
         path: Vec::new(),
         header: None,
         first_paths: BTreeMap::new(),
@@ -136,6 +137,8 @@ struct Scanner<'a> {
     threads: usize,
     /// Whether files of the current root can get a stamp.
     is_reliable: bool,
+    /// Whether files of the current root are listed without reading them.
+    is_listing: bool,
     path: Vec<u8>,
     /// The current file's `Put`, unless it was sent.
     header: Option<Change>,
@@ -150,6 +153,7 @@ impl Scanner<'_> {
         for root in &self.tree.roots {
             self.path.clone_from(&root.key);
             self.first_paths.clear();
+            self.is_listing = self.index.listed_roots.contains(&root.key);
             let at = entries.iter().position(|it| *it.name == *root.key).unwrap_or_else(|| {
                 entries.push(Entry { name: root.key.as_slice().into(), ..Entry::default() });
                 entries.len() - 1
@@ -274,6 +278,7 @@ impl Scanner<'_> {
         let stamp = stamp.filter(|_| self.is_reliable && self.deadline.is_none());
         let watch = entry.watch.take().filter(|it| it.inode == status.inode && !self.hints.is_off);
         let (is_described, had_content) = (entry.stamp == DESCRIBED, !entry.blocks.is_empty());
+        let is_listed = entry.stamp == LISTED;
         let is_modified = self.put(kind.clone(), Metadata::read(file)?, entry)?;
         let is_settled = self.is_reliable && status.is_older_than(self.index.source_clock);
         // In a file that was copied with the hint, a difference is a missed write.
@@ -284,8 +289,22 @@ impl Scanner<'_> {
             self.list(file, entry)?;
         } else if let FileKind::Regular { size: size @ 1.. } = kind {
             let content = Content { file: tree::read(file)?, size };
+            if self.is_listing {
+                entry.blocks =
+                    content.data_blocks()?.into_iter().map(|number| (number, UNKNOWN)).collect();
+                return Ok(());
+            }
             if stamp.is_some() {
                 stamp::write_back(&content.file, true)?;
+            }
+            if let Some(stamp) = stamp
+                && is_listed
+                && !is_modified
+                && status.is_older_than(self.index.listed_clock)
+            {
+                entry.watch = self.watch_unread(directory, &content, status);
+                entry.stamp = stamp;
+                return Ok(());
             }
             // The comparison is about the disk, not the page cache.
             if is_settled && (is_described || self.index.source_clock == u64::MAX) {
@@ -293,7 +312,7 @@ impl Scanner<'_> {
             }
             entry.watch = watch;
             if entry.watch.is_none() && self.deadline.is_none() {
-                let has_changed = had_content && (is_modified || !is_described);
+                let has_changed = had_content && (is_modified || !(is_described || is_listed));
                 entry.watch = self.hints.watch(directory, &content, has_changed);
             }
             let mut known = std::mem::take(&mut entry.blocks).into_vec();
@@ -303,7 +322,7 @@ impl Scanner<'_> {
                 && is_modified
                 && let Some(last) = known.last_mut()
             {
-                last.1 = [0xff; 8];
+                last.1 = UNKNOWN;
             }
             entry.blocks = known.into();
             result?;
@@ -314,8 +333,7 @@ impl Scanner<'_> {
 
     /// Sends a file's type, size and metadata if they differ. Returns whether they do.
     fn put(&mut self, kind: FileKind, metadata: Metadata, entry: &mut Entry) -> Result<bool, Stop> {
-        let encoded = postcard::to_stdvec(&(&kind, &metadata)).map_err(io::Error::other)?;
-        let header = blocks::hash(self.index.seed, &encoded).max(1);
+        let header = blocks::hash_header(self.index.seed, &kind, &metadata)?;
         let count = if let FileKind::Regular { size } = kind { blocks::count(size) } else { 0 };
         if count > u32::MAX / 2 {
             return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());

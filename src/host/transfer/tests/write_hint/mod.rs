@@ -11,8 +11,10 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use self::disk::Disk;
 use self::writer::{PAGE, SIZE, Writer};
+use super::comparison::bytes_read_by_thread;
 use super::rounds::Pair;
 use crate::base::sync::Mutex;
+use crate::host::transfer::rounds::Index;
 use crate::host::transfer::rounds::hint::{Hints, remove_unused_instances};
 use crate::model::standby::Method;
 
@@ -40,11 +42,6 @@ fn assert_round(pair: &mut Pair, writer: &Writer, method: Method) {
     pair.round().unwrap();
     assert!(is_copied(pair, writer), "the copy differs");
     assert_eq!(pair.index.hints.method(), method);
-}
-
-fn bytes_read_by_thread() -> usize {
-    let text = fs::read_to_string("/proc/thread-self/io").unwrap();
-    text.lines().find_map(|it| it.strip_prefix("rchar: ")?.parse().ok()).unwrap()
 }
 
 /// Writes more blocks at once than the kernel's buffer has room for, as far as timing allows.
@@ -104,6 +101,7 @@ fn compare_rounds(name: &str, has_partition: bool, options: &str) {
     let disk = Disk::new(name, has_partition, options);
     let writer = Mutex::new(Writer::create(&disk.path(FILE), seed));
     let mut pairs = ["a", "b"].map(|it| standby(&format!("{name}-{it}"), &disk));
+    pairs[1].has_slices = true;
     let instances = disk.instances();
     assert_eq!(instances.len(), 1, "the standbys share a trace");
     let (mut methods, mut number) = (Vec::new(), 0);
@@ -124,6 +122,13 @@ fn compare_rounds(name: &str, has_partition: bool, options: &str) {
         (0..draw(10)).for_each(|_| writer.lock().change());
         if compare_round(pair, &writer, &format!("SEED={seed}, round {number}")) {
             methods.push(pair.index.hints.method());
+            if pair.has_slices {
+                pair.index.start_comparison();
+                for _ in 0..draw(6) {
+                    writer.lock().change();
+                    pair.slice();
+                }
+            }
         }
         assert!(!disk.path("marker").exists(), "SEED={seed}, round {number}: a miss was reported");
         assert_eq!(disk.instances(), instances, "SEED={seed}, round {number}: the trace stopped");
@@ -173,6 +178,30 @@ fn a_round_reads_only_the_written_blocks_and_the_trace_ends_with_the_index() {
     assert_eq!((leftover.exists(), disk.instances().len()), (false, 1));
     drop(pair);
     assert_eq!(disk.instances().len(), 0);
+}
+
+#[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
+fn neither_a_restart_nor_a_comparison_makes_a_round_read_a_file_whole() {
+    let disk = Disk::new("hint-restart", false, "defaults");
+    let mut writer = Writer::create(&disk.path(FILE), 1);
+    let mut pair = standby("hint-restart", &disk);
+    pair.has_slices = true;
+    pair.index = Index::new().unwrap();
+    pair.index.hints = Hints::new(disk.path("marker"));
+    for step in ["restart", "first write", "comparison"] {
+        if step != "restart" {
+            writer.submit(5);
+            writer.wait();
+        }
+        if step == "comparison" {
+            pair.compare_in_slices();
+        }
+        let before = bytes_read_by_thread();
+        pair.round().unwrap();
+        let read = bytes_read_by_thread() - before;
+        assert!(read < SIZE / 10 && is_copied(&pair, &writer), "{step}: {read} bytes were read");
+    }
 }
 
 #[test]
@@ -268,6 +297,11 @@ fn any_doubt_makes_a_round_read_the_whole_file() {
 #[test]
 #[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn the_comparison_reports_a_miss_repairs_all_copies_and_switches_the_hint_off() {
+    check_miss(|pair| pair.index.require_comparison());
+    check_miss(|pair| _ = pair.compare_in_slices());
+}
+
+fn check_miss(compare: fn(&mut Pair)) {
     let disk = Disk::new("hint-miss", false, "defaults");
     let mut writer = Writer::create(&disk.path(FILE), 1);
     let mut pairs = ["hint-miss-a", "hint-miss-b"].map(|it| standby(it, &disk));
@@ -279,7 +313,7 @@ fn the_comparison_reports_a_miss_repairs_all_copies_and_switches_the_hint_off() 
         pair.round().unwrap();
         assert!(!is_copied(pair, &writer), "the hint misses the writes");
     }
-    pairs[0].index.require_comparison();
+    compare(&mut pairs[0]);
     for at in [0, 1, 0] {
         assert_round(&mut pairs[at], &writer, Method::SwitchedOff);
     }
