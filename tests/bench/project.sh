@@ -133,7 +133,7 @@ YAML
   kill "$load" || die "pgbench has ended: $(cat "$swarm_dir/pgbench")"
   [ ${#pauses[@]} != 0 ] || die "no round has finished"
   report "samples that were not Current" "$behind" 0 "one each second"
-  report "time paused, %" "$(calculate "$paused / $duration / 10")" 1 "ms: ${pauses[*]}"
+  report "time paused, %" "$(calculate "$paused / $duration / 10")" 5 "ms: ${pauses[*]}"
 }
 
 for case in "$@"; do

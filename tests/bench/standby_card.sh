@@ -78,22 +78,6 @@ start_writer() {
   card_profile "${CARD:-a1}" 1 2
 }
 
-# Waits until the copy shows an instant after this call, and sets $waited.
-wait_for_copy() {
-  local start=$SECONDS
-  until read_status && (($(field Number) > 0 && $(field Age) / 1000000000 + 1 < SECONDS - start)); do
-    ((SECONDS - start < 900)) || die "no round has finished in 900 s"
-    sleep 1
-  done
-  waited=$((SECONDS - start))
-}
-
-restart_daemon() {
-  kill "${swarm_pids[$1]}"
-  wait "${swarm_pids[$1]}"
-  machine_start "$1"
-}
-
 # Polls the status for $seconds, and until the end of the next round.
 observe() {
   local end=$((SECONDS + seconds)) first number other=0 age=0 pause=0
@@ -159,11 +143,11 @@ for n in 1 2; do
     $(($(counter "${swarm_pids[n]}" status VmHWM) - resident[n] + (n == 1 ? 2048 : 0))) 16384
 done
 
-# A restart of the standby causes the same comparison as the daily one, with its check of the hint.
+# A restart makes both nodes read the database, which has changed since the last round.
 restart_daemon 2
 wait_for_copy
-expect_at_most "full comparison, s" $(($(field Duration) / 1000000000)) 240
-expect_equal "method after the comparison" "$(field Method)" hint
+expect_at_most "first round after the standby's restart, s" $waited 240
+expect_equal "method after that round" "$(field Method)" hint
 restart_daemon 1
 wait_for_copy
 expect_at_most "first round after the holder's restart, s" $waited 240

@@ -11,3 +11,21 @@ field() {
 
 # usage: status_is FIELD VALUE
 status_is() { read_status && [ "$(field "$1")" = "$2" ]; }
+
+# Waits until the copy shows an instant after this call, and sets $waited.
+wait_for_copy() {
+  local start=$SECONDS
+  until read_status && (($(field Number) > 0 && $(field Age) / 1000000000 + 1 < SECONDS - start)); do
+    ((SECONDS - start < 900)) || die "no round has finished in 900 s"
+    sleep 1
+  done
+  # shellcheck disable=SC2034 # The caller reads it.
+  waited=$((SECONDS - start))
+}
+
+# shellcheck disable=SC2154 # swarm.sh sets swarm_pids.
+restart_daemon() {
+  kill "${swarm_pids[$1]}"
+  wait "${swarm_pids[$1]}"
+  machine_start "$1"
+}

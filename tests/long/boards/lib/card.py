@@ -29,7 +29,12 @@ class Speed(NamedTuple):
 # The speeds are published figures. How often a card stalls is an assumption.
 READ = Speed(1500, 22 * MB)
 A1_WRITE = Speed(500, 10 * MB, 8 * MB, (0.1, 0.25))
-WRITE = {"a1": A1_WRITE, "stalling": A1_WRITE, "cheap": Speed(55, 12 * MB, 16 * MB, (0.25, 3))}
+WRITE = {
+    "a1": A1_WRITE,
+    "stalling": A1_WRITE,
+    "cheap": Speed(55, 12 * MB, 16 * MB, (0.25, 3)),
+    "crawling": Speed(500, MB // 10),
+}
 
 
 class Card(fusepy.Operations):

@@ -15,7 +15,7 @@ card_create() {
     cp "$(command -v runc)" "$files/bin"
   fi
   mkdir -p "$card/fuse"
-  truncate -s 2G "$card/image"
+  truncate -s "${CARD_SIZE:-2G}" "$card/image"
   mkfs.ext4 -q -b 4096 -m 0 -E lazy_itable_init=0 -d "$files" "$card/image"
   card_profile fast "$1"
   /usr/bin/python3 tests/long/boards/lib/card.py "$card"/{image,profile,fuse} &
@@ -23,10 +23,10 @@ card_create() {
   ln -s "$card/fuse/card" "$dir/disk"
 }
 
-# usage: card_profile fast|a1|cheap|stalling NODE…
+# usage: card_profile fast|a1|cheap|stalling|crawling NODE…
 card_profile() {
   local n
-  [[ $1 = @(fast|a1|cheap|stalling) ]] || die "unknown card profile '$1': use fast, a1, cheap or stalling"
+  [[ $1 = @(fast|a1|cheap|stalling|crawling) ]] || die "unknown card profile '$1': use fast, a1, cheap, stalling or crawling"
   for n in "${@:2}"; do
     echo "$1" >"$swarm_dir/card$n/profile.new"
     mv "$swarm_dir/card$n/profile"{.new,}

@@ -1,0 +1,125 @@
+#!/usr/bin/env bash
+# Measures the highest age of a standby's copy with default settings, between two emulated boards with A1
+# cards. Fails if it exceeds 90 s, or if the copy is ever not Current.
+#   usage: sudo tests/bench/standby_age.sh [CASE…]     (SKEP=path skips the release build)
+# The cases run one after the other. The default is all of them:
+#   stalls       pgbench, while the card stalls for 1 to 3 s at a time
+#   crawl        pgbench, while the card writes 100 kB a second
+#   files        a busy file beside 50,000 small ones
+#   scan         a busy file of 1 GB, without the write hint, on a board with enough memory to cache it
+#   slow-scan    the same with a fifth of a core
+#   sync         a busy file, and once a synchronous write of 8 s that a round has to wait for
+#   comparison   a busy file, while both nodes compare QUIET_MB (10,000) megabytes of quiet files
+# MINUTES=5 is the measured time. The comparison is measured until it ends.
+set -euo pipefail
+# shellcheck source=tests/long/lib/nodes.sh
+. "$(dirname "$0")/../long/lib/nodes.sh"
+. tests/long/boards/lib/boards.sh
+. tests/long/boards/lib/figures.sh
+. tests/long/lib/standby.sh
+
+all_cases=(stalls crawl files scan slow-scan sync comparison)
+[ $# != 0 ] || set -- "${all_cases[@]}"
+for name; do [[ " ${all_cases[*]} " = *" $name "* ]] || die "unknown case '$name': use ${all_cases[*]}"; done
+if [ $# != 1 ]; then
+  result=0
+  for name; do "$script" "$name" || result=1; done
+  exit $result
+fi
+isolate "$@"
+scenario=$1 topology=one-worker figures=/dev/null quiet_megabytes=${QUIET_MB:-10000}
+
+print_cluster() { on 1 volume standby ls; }
+
+start_database() {
+  local connection=(-h 10.9.1.1 -U postgres)
+  create_service_on 1 db -p 5432:5432 --mount "src=data,dst=$pgdata" \
+    --mount "type=bind,src=$shared,dst=/shared" postgres:local sh /server
+  wait_for PostgreSQL on_switch "$postgres/bin/pg_isready" -q "${connection[@]}"
+  on_switch "$postgres/bin/pgbench" "${connection[@]}" -iq -s 3 2>/dev/null
+  nsenter "--net=/run/netns/${swarm_ns}b" "$postgres/bin/pgbench" "${connection[@]}" -n -c 2 -R 50 -T 86400 &>/dev/null &
+  add_options=(--exclude "$shared")
+}
+
+# The task overwrites a block five times a second. Once /sync exists, it writes 64 MB in one call.
+start_file_writer() {
+  # shellcheck disable=SC2016 # The task's shell expands it.
+  create_service_on 1 writer --mount src=data,dst=/data web:local sh -c 'while sleep 0.2; do
+    busybox dd if=/dev/urandom of=/data/busy bs=4k count=1 seek=$((RANDOM % 100)) conv=notrunc status=none
+    [ ! -e /sync ] || { busybox rm /sync; busybox dd if=/dev/zero of=/data/large bs=64M count=1 oflag=direct; }
+  done'
+}
+
+# Blocks that repeat compress well, which shortens the first copy.   usage: write_file PATH MEGABYTES
+write_file() { head -c "$2MB" <(yes "$1") | dd of="$1" bs=4M iflag=fullblock conv=fsync status=none; }
+
+# usage: limit_holder MEMORY_BYTES CPU_MICROSECONDS_OF_100000
+limit_holder() {
+  if has_cgroup_v2; then
+    echo "$1" >"$(cgroup_of 1 memory)/memory.max"
+    echo "$2 100000" >"$(cgroup_of 1 cpu)/cpu.max"
+  else
+    echo "$1" >"$(cgroup_of 1 memory)/memory.limit_in_bytes"
+    echo "$2" >"$(cgroup_of 1 cpu)/cpu.cfs_quota_us"
+  fi
+}
+
+prepare_data() {
+  local number
+  on 1 volume create data >/dev/null
+  case $scenario in
+  files) python3 tests/bench/standby.py create "$data/small" 50000 ;;
+  scan | slow-scan)
+    limit_holder $((2 << 30)) 100000
+    write_file "$data/busy" 1000
+    touch "$swarm_dir/1/data/volumes/_write-hint-off"
+    ;;
+  comparison) for number in {1..10}; do write_file "$data/quiet-$number" $((quiet_megabytes / 10)); done ;;
+  esac
+  if [[ $scenario = @(stalls|crawl) ]]; then start_database; else start_file_writer; fi
+}
+
+start_accident() {
+  card_profile a1 1 2
+  case $scenario in
+  stalls) card_profile stalling 1 ;;
+  crawl) card_profile crawling 1 ;;
+  slow-scan) limit_holder $((2 << 30)) 20000 ;;
+  # A restart begins the same comparison as the daily timer.
+  comparison) restart_daemon 1 && restart_daemon 2 ;;
+  esac
+}
+
+is_measuring() {
+  if [ "$scenario" = comparison ]; then
+    (($(card_read_bytes 2) - read_before < quiet_megabytes * 1000000))
+  else
+    ((SECONDS - start < ${MINUTES:-5} * 60))
+  fi
+}
+
+add_options=()
+CARD_SIZE=$((quiet_megabytes + 3000))M CARD=fast start_boards $topology
+data=$swarm_dir/1/data/volumes/data/_data
+prepare_data
+on 1 volume standby add --detach "${add_options[@]}" data >/dev/null 2>&1
+wait_for_copy
+wait_for_copy
+read_before=$(card_read_bytes 2) start=$SECONDS first=$(field Number) age=0 pause=0 not_current=0 has_synced=
+start_accident
+while is_measuring; do
+  ((SECONDS - start < 7200)) || die "the comparison has not ended in two hours"
+  sleep 1
+  status_is State current || not_current=$((not_current + 1))
+  age=$(($(field Age) > age ? $(field Age) : age)) pause=$(($(field Pause) > pause ? $(field Pause) : pause))
+  if [[ $scenario = sync && -z $has_synced ]] && (($(field Age) > 58000000000)); then
+    touch "/proc/$(pgrep -of '^sh -c while')/root/sync"
+    has_synced=1
+  fi
+done
+record_figure "seconds" $((SECONDS - start))
+[ "$scenario" = comparison ] || record_figure "rounds" $(($(field Number) - first))
+record_figure "longest pause, ms" $((pause / 1000000))
+expect_at_most "highest age, s" $((age / 1000000000)) 90
+expect_equal "samples that were not Current" $not_current 0
+[ "$missed_targets" = 0 ] || die "missed targets: $missed_targets"
