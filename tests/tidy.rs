@@ -561,6 +561,8 @@ fn the_tree_is_tidy() {
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
+#[path = "tidy/guarantees.rs"]
+mod guarantees;
 #[path = "tidy/manual.rs"]
 mod manual;
 #[path = "tidy/rules.rs"]

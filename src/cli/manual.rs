@@ -37,11 +37,11 @@ static GUIDES: [Page; 11] = pages!["guides":
     "offsite-backup", "unattended", "remote-deploy", "web-managers",
 ];
 
-static REFERENCE: [Page; 27] = pages!["reference":
-    "recovery", "compose", "compose-keys", "compose-files", "projects", "updates", "stacks",
-    "sidecars", "schedules", "secrets", "storage", "standby", "services", "containers", "images",
-    "networking", "nat", "clusters", "backup", "install", "upgrading", "monitoring", "dashboard",
-    "api-access", "security", "troubleshooting", "docker",
+static REFERENCE: [Page; 28] = pages!["reference":
+    "guarantees", "recovery", "compose", "compose-keys", "compose-files", "projects", "updates",
+    "stacks", "sidecars", "schedules", "secrets", "storage", "standby", "services", "containers",
+    "images", "networking", "nat", "clusters", "backup", "install", "upgrading", "monitoring",
+    "dashboard", "api-access", "security", "troubleshooting", "docker",
 ];
 
 static CONTRIBUTORS: [Page; 2] = pages!["contributors":
