@@ -105,8 +105,6 @@ const EXCEPTION_PLANS: &[&str] = &[
     "swarm_standbys SEED=6902775 FAULTS=1,2,3,5",
     // A move's target loses its disk before the source's copy is set aside.
     "swarm_standbys SEED=6901989",
-    // The disk of a standby is to fail while its removal waits for a leader.
-    "swarm_standbys SEED=8800973 FAULTS=",
     // The unclaimed image volume of a service with no replicas is to move to an unsuitable node.
     "swarm_accidents SEED=1088",
     // A node fails before it reports an image volume that replaces a removed one.

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::protocol::FileKind;
 use crate::archive::metadata::{self, Fidelity, Xattrs, is_volume_xattr};
+use crate::archive::origin::is_origin;
 
 /// The most bytes of extended attributes on one file. More fail the pass.
 const XATTR_BYTES_MAX: usize = 128 << 10;
@@ -90,10 +91,13 @@ impl Metadata {
         Self { owner: (70, 71), mode: Some(0o4755), mtime: (-1, 2), xattrs }
     }
 
-    /// Accepts lost nanoseconds, because ext4 with small inodes stores none.
+    /// Accepts lost nanoseconds, because ext4 with small inodes stores none. Also accepts a lost
+    /// origin, which is skep's own attribute.
     fn is_stored_as(&self, stored: &Self) -> bool {
+        let [wanted, found] = [self, stored]
+            .map(|metadata| metadata.xattrs.iter().filter(|(name, _)| !is_origin(name)));
         (self.owner, self.mode, self.mtime.0) == (stored.owner, stored.mode, stored.mtime.0)
             && [self.mtime.1, 0].contains(&stored.mtime.1)
-            && self.xattrs == stored.xattrs
+            && wanted.eq(found)
     }
 }

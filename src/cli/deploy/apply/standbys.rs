@@ -12,6 +12,7 @@ use crate::cli::deploy::plan::Plan;
 use crate::cli::deploy::plan::services::ServicePlan;
 use crate::cli::deploy::spec::mounts;
 use crate::cli::error::{CliError, plain};
+use crate::cli::output::architecture;
 use crate::cli::output::standby::{
     explain_exclusions, explain_lease, explain_left_out, warn_if_no_failover, warn_if_stalled,
     warn_if_worker,
@@ -159,6 +160,7 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
         added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
         if let Some(standby) = added.first() {
             explain_exclusions(standby, ctx)?;
+            architecture::warn(&standby.holder_id, &standby.node_id, ctx)?;
             warn_if_worker(standby, ctx)?;
         }
         if existing.first().and_then(|it| it.settings.failover_after) != delay {
