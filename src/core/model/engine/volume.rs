@@ -254,17 +254,4 @@ impl DataVersion {
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint { digest: self.digest.clone(), entries: self.entries.clone() }
     }
-
-    /// The part of another `copy` that differs, and was modified after the last change here: a file's
-    /// relative path, or an empty string for the whole. File times are coarse, so this version wins a tie.
-    #[must_use]
-    pub fn newer_part_of<'a>(&self, copy: &'a Self) -> Option<&'a str> {
-        let is_newer =
-            |own: &Self, other: &Self| own.digest != other.digest && other.modified > own.changed;
-        let file = copy
-            .files
-            .iter()
-            .find(|(path, it)| self.files.get(*path).is_some_and(|own| is_newer(own, it)));
-        file.map(|it| it.0.as_str()).or_else(|| is_newer(self, copy).then_some(""))
-    }
 }

@@ -17,6 +17,7 @@ use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::{LABEL_IMAGE, contains};
 use crate::model::standby::READ_ONLY_BYTES_MAX;
+use crate::model::volume::argument;
 
 /// Data of one node that is exported at one instant.
 pub(super) struct Export {
@@ -145,7 +146,7 @@ impl Content {
     fn add_configuration(&mut self, group: &ProjectGroup, folder: &str, client: &Client) {
         for name in group.data.iter().filter(|it| group.read_only.contains(it)) {
             let path = format!("/skep/data?version=true&name={}", encode(name));
-            let version = |client: &Client| client.get::<DataStatus>(&path).ok()?.version;
+            let status = |client: &Client| client.get::<DataStatus>(&path).ok();
             let real = |path: &str| Path::new(path).canonicalize().ok();
             let is_inside = Path::new(name).strip_prefix(folder).is_ok_and(|rest| {
                 name != folder
@@ -155,14 +156,17 @@ impl Content {
             let is_separate = group.data.iter().all(|it| {
                 it == name || !contains(it, name) || (it == folder && group.read_only.contains(it))
             });
-            let Some(here) = (is_inside && is_separate).then(|| version(client)).flatten() else {
-                continue;
-            };
+            let here = (is_inside && is_separate).then(|| status(client)).flatten();
+            let Some(here) = here.filter(|here| here.version.is_some()) else { continue };
             self.configuration.push(name.clone());
-            let there = version(&client.on_node(&group.node_id));
-            if there.is_some_and(|it| here.newer_part_of(&it).is_some()) {
+            let edits =
+                status(&client.on_node(&group.node_id)).and_then(|there| here.edits(&there));
+            if edits.is_some_and(|edits| !edits.theirs.is_empty() || !edits.conflicts.is_empty()) {
                 self.warnings.push(format!(
-                    "the backup has {name} as it is here, but the service uses a newer version on {}: copy that here", group.node_name
+                    "the backup has {name} as it is here, but the service uses a newer version on {}: copy that here with 'skep volume sync {} {}'",
+                    group.node_name,
+                    argument(name),
+                    argument(&group.node_name)
                 ));
             }
         }
