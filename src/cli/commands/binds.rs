@@ -48,7 +48,7 @@ pub(super) fn written(data: &[String], client: &Client) -> Result<Option<String>
 }
 
 /// The warning for a service that reaches its own node, if it moves to the node `to`.
-pub(super) fn host_warning(spec: &ServiceSpec, to: &str) -> Option<String> {
+pub(super) fn host_warning(spec: &ServiceSpec, name: &str, to: &str) -> Option<String> {
     let task = &spec.task_template;
     let mut hosts = task.container_spec.iter().flat_map(|it| &it.hosts);
     let ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports);
@@ -62,5 +62,5 @@ pub(super) fn host_warning(spec: &ServiceSpec, to: &str) -> Option<String> {
     } else {
         format!("it publishes a port only on the address {}", address?)
     };
-    Some(format!("WARNING: service {} may stop working, because {tie}.", spec.name))
+    Some(format!("WARNING: service {name} may stop working, because {tie}."))
 }

@@ -142,7 +142,7 @@ fn explain_group(
         .iter()
         .filter(|it| groups.iter().any(|group| group.services.contains(&it.spec.name)));
     members
-        .filter_map(|it| binds::host_warning(&it.spec, to))
+        .filter_map(|it| binds::host_warning(&it.spec, &it.spec.name, to))
         .try_for_each(|it| ctx.print_error(&it))?;
     let others = groups.iter().flat_map(|it| &it.roots).filter(|it| !overlaps(it, volume));
     match binds::written(&Vec::from_iter(others.cloned()), &ctx.client)? {

@@ -64,6 +64,10 @@ pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm
     let mut text = standby.warning()?;
     let (holder, node, name) = (&standby.holder_name, &standby.node_name, argument(&standby.name));
     let is_up = |id: &str| members.iter().any(|it| it.id == id && !it.is_down);
+    // The node deletes the copy when it is back, and has an alarm of its own until then.
+    if standby.state == StandbyState::Removing && !is_up(&standby.node_id) {
+        return None;
+    }
     let promote = format!("'skep volume promote {name}'");
     let remove = format!("'skep volume standby rm {name}'");
     let is_complete = !matches!(standby.state, StandbyState::Incomplete | StandbyState::Reversing);

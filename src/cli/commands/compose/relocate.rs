@@ -196,7 +196,7 @@ fn describe_services(
         }),
     );
     for Service { spec, .. } in own {
-        lines.extend(host_warning(spec, &to.name));
+        lines.extend(host_warning(spec, key_of(spec), &to.name));
         let binds = mounts(spec)
             .iter()
             .filter(|it| it.r#type == "bind" && ApiAccess::from_source(&it.source).is_none());
