@@ -9,6 +9,7 @@ use crate::cli::deploy::spec::{image_of, key_of, stack_of};
 use crate::cli::error::CliError;
 use crate::cli::images::copy_pin;
 use crate::compose::stack::{ResolveImage, Service as Wanted};
+use crate::model::engine::project::RESTORED_SHARED_TAG;
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 use crate::model::image::reference::Reference;
 use crate::model::project_record::LABEL_RESTORED;
@@ -38,10 +39,12 @@ pub(crate) fn previous<'a>(desired: &Wanted, cluster: &'a Cluster) -> Option<&'a
 /// Whether the service gets another pulled image under the same tag, or that of a backup.
 pub(crate) fn moves_tag(previous: &ServiceSpec, desired: &Wanted) -> bool {
     let spec = &desired.spec;
+    let restored = previous.labels.get(LABEL_RESTORED);
     !desired.is_built
+        && restored.is_none_or(|value| value != RESTORED_SHARED_TAG)
         && previous.name == spec.name
         && has_same_name(previous, spec)
-        && (image_of(previous) != image_of(spec) || previous.labels.contains_key(LABEL_RESTORED))
+        && (image_of(previous) != image_of(spec) || restored.is_some())
         && image_of(spec).contains('@')
 }
 

@@ -86,6 +86,19 @@ fn a_rehearsal_leaves_the_tag_of_a_loaded_image() {
 }
 
 #[test]
+fn a_rehearsal_leaves_the_tag_of_a_pulled_image() {
+    let mut site = Site::new(1);
+    let _registry = Registry::start(site.node());
+    write_file(&site, &format!("image: '{PULLED}'"));
+    push(&site, PI1, 1);
+    site.run("compose up -d");
+    site.run("compose backup --with-images ../backup");
+    push(&site, PI1, 2);
+    site.run("compose up -d --pull always");
+    rehearse(&mut site, PULLED);
+}
+
+#[test]
 fn with_images_a_restore_needs_no_registry() {
     let site = Site::new(2);
     let registries = [PI1, PI2].map(|node| Registry::start(&site.cluster.nodes[node]));
