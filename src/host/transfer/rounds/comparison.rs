@@ -251,6 +251,10 @@ impl Slice<'_> {
         if differing.next(0).is_none() {
             return Ok(true);
         }
+        let has_events = entry.watch.as_ref().is_some_and(|watch| watch.has_writes());
+        if self.is_unchanged(content, entry) && !has_events {
+            return Ok(false);
+        }
         let status = status_of(content)?;
         match entry.watch.as_mut().filter(|watch| watch.inode == status.inode) {
             Some(watch) => {
@@ -266,7 +270,7 @@ impl Slice<'_> {
                 }
                 Ok(!has_missed?)
             }
-            None => Ok(!self.is_unchanged(content, entry)),
+            None => Ok(true),
         }
     }
 

@@ -37,7 +37,7 @@ fn restart_both(pair: &mut Pair) {
 }
 
 /// Changes the content of a file, but neither its size nor its modification time.
-fn overwrite(path: &Path, offset: u64) {
+pub(super) fn overwrite(path: &Path, offset: u64) {
     let file = File::options().write(true).open(path).unwrap();
     let modified = file.metadata().unwrap().modified().unwrap();
     file.write_all_at(b"changed", offset).and_then(|()| file.set_modified(modified)).unwrap();

@@ -29,7 +29,9 @@ impl Disk {
     fn mount(site: &Site, n: usize, script: &str, mebibytes: u64) -> Self {
         let node = &site.cluster.nodes[n];
         let (daemon, path) = (node.daemon_pid().to_string(), site.expand("~/usb"));
-        let image = node.dir.join(format!("usb-{mebibytes}.img"));
+        // A mount would reuse the loop device of an image that was unmounted lazily.
+        let mut images = (0..).map(|number| node.dir.join(format!("usb-{number}.img")));
+        let image = images.find(|path| !path.exists()).unwrap();
         File::create(&image).unwrap().set_len(mebibytes << 20).unwrap();
         fs::create_dir_all(site.path(n, "~/usb")).unwrap();
         let mut command = Command::new("nsenter");

@@ -325,6 +325,10 @@ impl Scanner<'_> {
                 last.1 = UNKNOWN;
             }
             entry.blocks = known.into();
+            // The next pass would take the watch's unread blocks for writes, and overwrite the copy.
+            if matches!(result, Err(Stop::Corrupt)) {
+                entry.watch = None;
+            }
             result?;
         }
         entry.stamp = stamp.unwrap_or(UNSTAMPED);

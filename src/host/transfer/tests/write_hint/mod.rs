@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use self::disk::Disk;
 use self::writer::{PAGE, SIZE, Writer};
-use super::comparison::bytes_read_by_thread;
+use super::comparison::{bytes_read_by_thread, overwrite};
 use super::rounds::Pair;
 use crate::base::sync::Mutex;
 use crate::host::transfer::rounds::Index;
@@ -201,6 +201,33 @@ fn neither_a_restart_nor_a_comparison_makes_a_round_read_a_file_whole() {
         pair.round().unwrap();
         let read = bytes_read_by_thread() - before;
         assert!(read < SIZE / 10 && is_copied(&pair, &writer), "{step}: {read} bytes were read");
+    }
+}
+
+#[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
+fn a_large_file_that_differs_is_not_overwritten_after_lost_events() {
+    let disk = Disk::new("hint-corrupt", false, "defaults");
+    let _writer = Writer::create(&disk.path(FILE), 1);
+    for has_slices in [false, true] {
+        let mut pair = standby("hint-corrupt", &disk);
+        overwrite(&pair.copied("db"), 100_000);
+        let damaged = fs::read(pair.copied("db")).unwrap();
+        pair.has_slices = has_slices;
+        pair.index = Index::new().unwrap();
+        pair.index.hints = Hints::new(disk.path("marker"));
+        if has_slices {
+            pair.round().unwrap();
+            disk.set_trace_file("trace", "");
+            pair.compare_in_slices();
+        }
+        for _ in 0..2 {
+            let error = pair.round().unwrap_err().to_string();
+            assert!(error.contains("differs from its copy"), "{error}");
+            assert!(fs::read(pair.copied("db")).unwrap() == damaged);
+        }
+        // The end of the pair would delete its source.
+        pair.trees.source = disk.path("none");
     }
 }
 
