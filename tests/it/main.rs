@@ -45,6 +45,7 @@ mod images;
 mod install;
 mod isolation;
 mod lists;
+mod lost_binds;
 mod metrics;
 mod net;
 mod networks;

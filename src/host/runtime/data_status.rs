@@ -13,7 +13,7 @@ use crate::base::time::Wall;
 use crate::host::os::mount_table;
 use crate::model::engine::volume::KIND_BROKEN_LINK;
 use crate::model::engine::volume::{
-    DataSize, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
+    DataSize, DataStamp, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
 };
 use crate::model::volume::is_bind;
 
@@ -68,8 +68,9 @@ impl Runtime {
         let description = format!("the file system of {name}");
         let is_host_path = is_bind(name);
         let baseline = with_version.then(|| self.volumes.baseline(name)).flatten();
+        let stamp = is_host_path.then(|| DataStamp::find(&self.volumes.index().binds(), name));
         fs_timeout::run(&path.clone(), &description, move || {
-            let status = inspect(&path, measure)?;
+            let status = DataStatus { stamp, ..inspect(&path, measure)? };
             let version = with_version.then(|| data_version::read(&path)).flatten();
             let free_space = measure.then(|| find_free_space(&path)).flatten();
             let real_path =

@@ -7,10 +7,10 @@ use skep::logic::data::deploy::{Planner, Statuses};
 use skep::logic::manager::io::Command;
 use skep::logic::restore;
 use skep::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
-use skep::model::engine::volume::DataStatus;
+use skep::model::engine::volume::{DataStamp, DataStatus};
 use skep::model::local_data::LABEL_NAMESPACE;
 use skep::model::service::{Mount, ServiceSpec};
-use skep::model::volume::ClaimCommand;
+use skep::model::volume::{ClaimCommand, is_bind};
 
 use super::World;
 use super::volumes::{compose_labels, declared_path};
@@ -106,10 +106,15 @@ impl World {
     /// The responses of the nodes that a manager can reach.
     fn inspect(&self, manager: usize, name: &str) -> Statuses {
         let status = |node: NodeId| {
-            self.reach_node(manager, node).ok()?;
+            let host = self.reach_node(manager, node).ok()?;
+            let (reported, _) = self.machines[host].runtime.volumes.report();
+            let stamp = is_bind(name).then(|| DataStamp::find(&reported, name));
             let copy = self.copy_on(node, name);
             let has_content = copy.is_some_and(|it| !it.content.is_empty());
-            Some((node, DataStatus { exists: copy.is_some(), has_content, ..<_>::default() }))
+            Some((
+                node,
+                DataStatus { exists: copy.is_some(), has_content, stamp, ..<_>::default() },
+            ))
         };
         self.reference.store.nodes().filter_map(|node| status(node.id)).collect()
     }

@@ -5,6 +5,8 @@ use super::state::CopyNodeState;
 use super::{Labels, engine};
 use crate::base::collections::BTreeMap;
 use crate::model::edits::Edits;
+use crate::model::volume::NodeVolume;
+use crate::model::volume_copy::Stamp;
 use crate::model::volume_move::Phase;
 
 /// The response header with the estimated size of a volume's archive.
@@ -106,7 +108,15 @@ engine! {
             detached: Vec<String>,
             /// A host path without its symbolic links, if it has any.
             real_path: String,
+            /// The stamp that the node stores for a host path, even if the path no longer exists.
+            /// Absent up to release 0.9.0.
+            stamp: Option<DataStamp>,
         }
+    }
+
+    /// As [`crate::model::volume_copy::Stamp`]. Both fields are 0 for a path without a stamp.
+    DataStamp {
+        always { id: u64, generation: u64 }
     }
 
     FreeSpace {
@@ -227,6 +237,16 @@ impl ClusterVolume {
     pub fn node_label(&self) -> String {
         let suffix = if self.node_state == CopyNodeState::Removed { " (removed)" } else { "" };
         format!("{}{suffix}", self.node_name)
+    }
+}
+
+impl DataStamp {
+    /// The stamp of `path` among the bind sources that a node reports.
+    #[must_use]
+    pub fn find(binds: &[NodeVolume], path: &str) -> Self {
+        let bind = binds.iter().find(|bind| bind.name == path);
+        let Stamp { id, generation } = bind.map(|bind| bind.stamp).unwrap_or_default();
+        Self { id, generation }
     }
 }
 

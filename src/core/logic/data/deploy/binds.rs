@@ -141,6 +141,7 @@ impl Planner<'_> {
         let is_copy = |other: &NodeId| !catalog.record(path).is_released(*other);
         service.old.is_none()
             && self.has_vanished(path, node)
+            && !self.has_lost_copy(path, node)
             && self.status(path, node).is_some_and(|it| it.kind != KIND_BROKEN_LINK)
             && catalog.record(path).claims.iter().all(|it| catalog.service(&it.service).is_none())
             && !catalog.standbys().iter().any(|it| it.can_replace(path))
@@ -177,10 +178,12 @@ impl Planner<'_> {
                         argument(path)
                     )
                 });
-                service.refuse(
-                    &(Mismatch::Missing.explain_with(path, &host, has_standby)
-                        + &other.filter(|_| !has_standby).unwrap_or_default()),
-                );
+                let problem = if !has_standby && self.has_lost_copy(path, node) {
+                    explain_lost_copy(path, &host)
+                } else {
+                    Mismatch::Missing.explain_with(path, &host, has_standby)
+                };
+                service.refuse(&(problem + &other.filter(|_| !has_standby).unwrap_or_default()));
             } else if !is_compared
                 && content.iter().any(|other| *other != node)
                 && !self.can_deliver(found)
@@ -227,12 +230,24 @@ impl Planner<'_> {
             let is_mounted = service.old.iter().chain([&service.new]).any(|it| it.mounts(path));
             let claim = record.claim_of(name).filter(|_| !is_mounted && !previous.contains(path));
             let status = claim
-                .filter(|_| !service.context.is_skipped)
+                .filter(|claim| {
+                    !service.context.is_skipped && !self.has_lost_copy(path, claim.node)
+                })
                 .and_then(|it| self.status(path, it.node));
             status.is_some_and(|it| !it.has_content)
         });
         records.keys().map(|path| request(path, name, None)).collect()
     }
+}
+
+/// Omits the advice to create the path, because the node would refuse that directory as outdated.
+fn explain_lost_copy(path: &str, host: &str) -> String {
+    format!(
+        "bind source {path:?} is no longer on {host}, which may have started from an old disk \
+         image: import a backup with 'skep volume import {arg}', or run 'skep volume release \
+         {arg}' to use another copy or an empty one",
+        arg = argument(path)
+    )
 }
 
 fn request(path: &str, service: &str, node: Option<NodeId>) -> BindClaim {

@@ -7,11 +7,12 @@ use crate::base::id::NodeId;
 use crate::logic::data::group::{all_slots, is_finished_run};
 use crate::logic::data::locate::{followed_claim, keep_newest};
 use crate::logic::data::{has_started, local_data, sample_task};
+use crate::model::engine::volume::DataStamp;
 use crate::model::local_data::{contains, overlaps};
 use crate::model::standby::explain_detached;
 use crate::model::task::TaskState;
 use crate::model::volume::{Claim, argument, describe, is_bind};
-use crate::model::volume_copy::LEVEL;
+use crate::model::volume_copy::{LEVEL, Stamp};
 
 pub(super) struct Found<'a> {
     pub service: &'a Planned<'a>,
@@ -52,7 +53,7 @@ impl Planner<'_> {
 
     /// Whether a claim protects nothing: its task has not created the volume, or its service has
     /// left a path that is empty. A path that was in use must be empty on all nodes. The output of a
-    /// finished `compose run` may also be gone.
+    /// finished `compose run` may also be gone. The claim on a path that its node has lost stays.
     pub(super) fn is_void(&self, name: &str, claim: &Claim) -> bool {
         let catalog = self.catalog;
         if !is_bind(name) {
@@ -66,10 +67,27 @@ impl Planner<'_> {
         let service = catalog.service(&claim.service);
         let is_finished = service.is_some_and(|it| is_finished_run(catalog, it));
         (is_finished || service.is_none_or(|it| !Definition::of(catalog, it).lists(name)))
+            && !self.has_lost_copy(name, claim.node)
             && self.status(name, claim.node).is_some_and(|it| {
                 let is_left = is_finished || (it.exists && is_empty());
                 !it.has_content && (is_unused || (is_left && !has_standby()))
             })
+    }
+
+    /// Whether a node lacks the stamp of a claimed bind source, as after a boot from an old disk
+    /// image. A stamp stays when the user empties or deletes the path, so only an accident loses it.
+    pub(super) fn has_lost_copy(&self, path: &str, node: NodeId) -> bool {
+        let record = self.catalog.record(path);
+        let Some(claimed) = record.copies.get(&node).filter(|copy| copy.stamp.id != 0) else {
+            return false;
+        };
+        // A node responds before its first report after a boot has reached the store.
+        let found = match self.status(path, node).and_then(|status| status.stamp) {
+            Some(DataStamp { id, generation }) => Some(Stamp { id, generation }),
+            None => self.catalog.reported(node, path).map(|copy| copy.stamp),
+        };
+        let removed = self.catalog.store.node(node).map(|node| &node.description.removed_copies);
+        claimed.check(found, removed.map(Vec::as_slice).unwrap_or_default()).is_err()
     }
 
     /// The node on which a service of the stack uses a path without a claim.

@@ -12,7 +12,7 @@ use crate::logic::manager::io::View;
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
 use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use crate::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
-use crate::model::engine::volume::{DataStatus, DataVersion, Fingerprint};
+use crate::model::engine::volume::{DataStamp, DataStatus, DataVersion, Fingerprint};
 use crate::model::local_data::{
     DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE, LABEL_PREFERRED_NODE,
 };
@@ -166,6 +166,26 @@ impl World {
             ["outdated"] => {
                 let record = self.view.volumes.get_mut("v").unwrap();
                 record.issue_generation(node("n2").id, Stamp { id: 9, generation: 0 });
+            }
+            // The claim requires the stamp with ID 1 and generation 2.
+            ["requires", name, host] => {
+                let record = self.view.volumes.get_mut(name).unwrap();
+                record.require_copy(node(host).id, Stamp { id: 1, generation: 2 }, 2);
+            }
+            // The stamp in the node's last report.
+            ["reports", name, host, id, generation] => {
+                let stamp =
+                    Stamp { id: id.parse().unwrap(), generation: generation.parse().unwrap() };
+                let copy = NodeVolume { name: name.into(), local: true, stamp, ..<_>::default() };
+                let node = Arc::make_mut(&mut self.node(host).unwrap().0);
+                node.description.volumes.get_or_insert_default().push(copy);
+            }
+            // The stamp in the node's response to the deploy.
+            ["responds", name, host, id, generation] => {
+                let stamp =
+                    DataStamp { id: id.parse().unwrap(), generation: generation.parse().unwrap() };
+                let statuses = self.statuses.entry(name.into()).or_default();
+                statuses.entry(node(host).id).or_default().stamp = Some(stamp);
             }
             ["unmerged", name] => self.unmerged.push(node(name).id),
             ["held", _] => {

@@ -4,6 +4,7 @@ use self::fixture::{Outcome, deploy, node_name};
 use crate::model::local_data::{DataLabels, LABEL_PREFERRED_NODE};
 
 mod fixture;
+mod lost_binds;
 
 impl Outcome {
     /// `expected` is empty, or the kind of the only message and a part of its text.
