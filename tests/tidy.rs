@@ -112,12 +112,14 @@ const APPLY_LAYERS: &[&str] = &[
     "standbys",
     "project_files",
     "files",
+    "bind_copy",
     "hooks",
 ];
 
 const COMPOSE_LAYERS: &[&str] = &[
     "backup",
     "relocate",
+    "move_edits",
     "standby",
     "up",
     "run",

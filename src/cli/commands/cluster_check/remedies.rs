@@ -130,8 +130,8 @@ pub(super) fn of_warning(warning: &Warning) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::findings::{Findings, Verdict};
     use super::*;
+    use crate::cli::commands::cluster_check::findings::{Findings, Verdict};
 
     #[test]
     fn a_pointer_to_the_manual_or_a_listing_is_no_remedy() {

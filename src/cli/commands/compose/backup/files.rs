@@ -10,7 +10,6 @@ use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
-use std::time::SystemTime;
 
 use super::content::bind_sources;
 use super::failed;
@@ -299,20 +298,6 @@ impl Staged {
         Ok(())
     }
 
-    /// Makes restored configuration the newest. A move keeps a node's own files if they are newer.
-    fn touch_mounted(&self, added: &Path) -> Result<(), CliError> {
-        for source in &self.mounted {
-            let inner = if source.starts_with(added) { source } else { added };
-            let path = self.root.join(inner);
-            let is_plain = has_no_links(&path) && (path.is_dir() || path.is_file());
-            if is_plain && inner.starts_with(source) {
-                let touched = File::open(&path).and_then(|it| it.set_modified(SystemTime::now()));
-                touched.map_err(failed(&path))?;
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn merge(self) -> Result<(), CliError> {
         let date = jiff::Timestamp::now().strftime("%Y%m%d");
         for old in &self.replaced {
@@ -323,7 +308,6 @@ impl Staged {
         }
         for path in &self.added {
             let new = self.target.join(path);
-            self.touch_mounted(path)?;
             fs::rename(self.root.join(path), &new).map_err(failed(&new))?;
         }
         File::open(&self.target)

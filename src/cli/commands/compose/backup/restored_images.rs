@@ -108,7 +108,9 @@ impl<'a> RestoredImages<'a> {
         let platforms = hosts(self.targets.cluster.nodes.iter(), &[]);
         let can_run = |holder: &Holder<'_>| {
             let image = Platform::linux(&holder.image.architecture, &holder.image.variant);
-            platforms.iter().any(|node| node.rank(&image).is_some())
+            // An image that names no architecture runs on every node.
+            holder.image.architecture.is_empty()
+                || platforms.iter().any(|node| node.rank(&image).is_some())
         };
         let pinned = self.services.iter().filter(|service| service.image.contains('@'));
         let mut problems = Vec::new();
