@@ -294,8 +294,11 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     let node_removed = view.nodes.iter().all(|(it, _)| it.id != record.node);
     let is_node_down =
         view.nodes.iter().any(|(node, state)| node.id == record.node && *state == NodeState::Down);
+    let cannot_publish = !status.destination_problem.is_empty();
     let state = match record.state() {
-        StandbyState::Current if node_removed || is_node_down => StandbyState::Behind,
+        StandbyState::Current if node_removed || is_node_down || cannot_publish => {
+            StandbyState::Behind
+        }
         state => state,
     };
     let nodes = &mut view.nodes.iter().map(|it| it.0.as_ref());

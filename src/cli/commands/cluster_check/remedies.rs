@@ -30,11 +30,12 @@ const READ_ONLY_COMMANDS: [&str; 14] = [
 ];
 
 /// The programs that remedies use.
-const PROGRAMS: [&str; 12] = [
+const PROGRAMS: [&str; 13] = [
     "firewall-cmd",
     "iptables",
     "iptables-legacy",
     "kill",
+    "mount",
     "mv",
     "nft",
     "skep",
@@ -92,6 +93,11 @@ pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm
         }
     } else if !is_complete && standby.problem.is_empty() {
         format!("This ends with the first round. To cancel the standby, run {remove}.")
+    } else if standby.problem.is_empty() && !standby.error.is_empty() {
+        text = format!("{text}, and the last promotion or restore failed: {}", standby.error);
+        format!(
+            "This ends with the next round once that cause is gone. To cancel the standby, run {remove}."
+        )
     } else if standby.problem.is_empty() {
         format!(
             "This ends with the next round. If rounds always take this long, allow it with 'skep \
@@ -99,7 +105,7 @@ pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm
         )
     } else {
         format!(
-            "Rounds resume once the cause is gone. If you no longer need the data, delete the \
+            "This ends once the cause is gone. If you no longer need the data, delete the \
              copy and its restore points with {remove}."
         )
     };

@@ -327,7 +327,8 @@ fn watch(
             Err(_) if responded.elapsed() < OUTAGE_MAX => {}
             Err(error) => {
                 return Err(plain(format!(
-                    "{error}\nThe leader continues: see 'skep volume standby ls'"
+                    "{error}\nServices that this command has stopped wait until the swarm has a \
+                     leader, which then finishes or undoes it: see 'skep volume standby ls'"
                 )));
             }
         }

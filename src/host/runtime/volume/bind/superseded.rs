@@ -50,6 +50,10 @@ impl Volumes {
                 }
                 format!("To keep it, mark it with 'touch {arg}/{MARKER}' on this node")
             }
+            Err(RuntimeError::NotMounted { point, .. }) => {
+                let point = argument(&point.to_string_lossy());
+                format!("Run 'mount {point}' on this node, and skep renames it")
+            }
             _ => format!("Rename it with 'mv {arg} {arg}.outdated' on this node"),
         };
         Some(format!(
