@@ -27,9 +27,10 @@ pub fn add_command(
     mut node: Option<NodeId>,
     measure: &dyn Fn(NodeId, &str) -> Option<DataStatus>,
 ) -> Result<StandbyCommand, String> {
-    let (name, mut settings) = (request.name.clone(), Settings::from(&request.settings));
+    let name = request.name.clone();
     let wanted = request.with.clone();
     let Ok((holder, group)) = claimed_group(catalog, &name, &wanted) else {
+        let settings = Settings::from(&request.settings);
         return Ok(StandbyCommand::Add { name, node, settings, excluded: None, wanted });
     };
     let existing = catalog.standbys().iter().find(|standby| {
@@ -37,16 +38,7 @@ pub fn add_command(
         is_named && standby.covers(&name) && catalog.store.node(standby.node).is_some()
     });
     check_existing(catalog, &name, existing)?;
-    if request.settings.start_alone_after.is_none() {
-        settings.start_alone_after = existing.and_then(|it| it.settings.start_alone_after);
-    }
-    // A client may send back the default maximum age that it has read, with a new interval.
-    let old_default = existing.filter(|old| old.settings.max_age.is_none());
-    if settings.check().is_err()
-        && settings.max_age == old_default.map(|old| old.settings.max_age())
-    {
-        settings.max_age = None;
-    }
+    let settings = requested_settings(request, existing);
     let old = existing.map(|it| it.excluded.clone()).unwrap_or_default();
     let mut excluded = exclusions(&group, request, &old)?;
     let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));
@@ -100,6 +92,21 @@ pub fn add_command(
         excluded: Some(excluded).filter(|it| *it != old),
         wanted,
     })
+}
+
+/// The settings of a request that may change an existing standby.
+fn requested_settings(request: &StandbyRequest, existing: Option<&Standby>) -> Settings {
+    let mut settings = Settings::from(&request.settings);
+    let Some(Standby { settings: old, .. }) = existing else { return settings };
+    if request.settings.start_alone_after.is_none() {
+        settings.start_alone_after = old.start_alone_after;
+    }
+    // A client may send back the default maximum age that it has read, with a longer interval.
+    if old.max_age.is_none() && settings.max_age == Some(old.max_age()) && settings.check().is_err()
+    {
+        settings.max_age = None;
+    }
+    settings
 }
 
 /// Fails if a promotion could not put these bind sources, with their status on the holder, on the

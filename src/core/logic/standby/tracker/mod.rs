@@ -376,25 +376,35 @@ impl Tracker {
             (Phase::Publishing, Ok(_)) if self.job.is_empty() => self.published_at = Some(now),
             (_, Ok(_)) if self.job.is_empty() => self.propose(StandbyCommand::Advance { step }, cx),
             (_, Ok(_)) => {}
-            (phase, Err(error)) => {
-                self.job.clear();
-                self.retry_at = now + RETRY_DELAY;
-                match phase {
-                    // A new copy would not fit either, so the history waits for space.
-                    Phase::Reversing if is_standby_full && self.stalled_since.is_none() => {
-                        (self.waiting, self.rounds.due) = (Some(error), now + OUTAGE_MAX)
-                    }
-                    Phase::Reversing if is_refused => self.handle_refused_reuse(error, cx),
-                    Phase::Verifying | Phase::Stopping(_) | Phase::Restoring if is_refused => {
-                        self.abort(kind, error, cx)
-                    }
-                    Phase::Publishing => {
-                        self.handle_failed_publication(is_refused, kind, error, cx)
-                    }
-                    Phase::Verifying | Phase::Stopping(_) => self.stall(error, cx),
-                    _ => self.waiting = Some(error),
-                }
+            (_, Err(error)) => self.handle_failure(refuser, kind, error, cx),
+        }
+    }
+
+    /// Ends the job of a phase other than `Copying`. `refuser` has refused its operation.
+    fn handle_failure(
+        &mut self,
+        refuser: Option<NodeId>,
+        kind: FailureKind,
+        error: String,
+        cx: &mut Context<'_>,
+    ) {
+        let is_refused = refuser.is_some();
+        let is_standby_full = refuser == Some(self.record.node) && kind == FailureKind::OutOfSpace;
+        self.job.clear();
+        self.retry_at = cx.now.mono + RETRY_DELAY;
+        match self.record.phase {
+            // A new copy would not fit either, so the history waits for space.
+            Phase::Reversing if is_standby_full && self.stalled_since.is_none() => {
+                self.waiting = Some(error);
+                self.rounds.due = cx.now.mono + OUTAGE_MAX;
             }
+            Phase::Reversing if is_refused => self.handle_refused_reuse(error, cx),
+            Phase::Verifying | Phase::Stopping(_) | Phase::Restoring if is_refused => {
+                self.abort(kind, error, cx)
+            }
+            Phase::Publishing => self.handle_failed_publication(is_refused, kind, error, cx),
+            Phase::Verifying | Phase::Stopping(_) => self.stall(error, cx),
+            _ => self.waiting = Some(error),
         }
     }
 

@@ -106,7 +106,8 @@ fn make_room(directory: &Path) -> Result<(), RuntimeError> {
     }
     let written = |file: &&fs::DirEntry| file.metadata().and_then(|it| it.modified()).ok();
     let Some(oldest) = files.iter().min_by_key(written) else { return Ok(()) };
-    fs::remove_file(oldest.path()).context("remove", &oldest.path())
+    let path = oldest.path();
+    fs::remove_file(&path).context("remove", &path)
 }
 
 #[cfg(test)]

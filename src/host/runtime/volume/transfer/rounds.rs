@@ -16,7 +16,7 @@ use crate::host::transfer::{Channel, Message, PassError, Space, Usage};
 /// What a node remembers between the requests of a move.
 #[derive(Debug)]
 pub(super) enum Memory {
-    Source(Index, Usage),
+    Source(Box<Index>, Usage),
     /// The token of the staging copy.
     Target(u64),
     /// What a bind source has replaced. An abort undoes that until a task uses the new files.
@@ -63,7 +63,7 @@ impl Session<'_> {
             // The target reads its copy back from its disk, and gets what differs.
             index = Index::new()?;
             round(&mut index)?;
-            self.remember(Memory::Source(index, usage));
+            self.remember(Memory::Source(Box::new(index), usage));
         } else if !summary.was_quiet && round(&mut index)?.sent_bytes > 0 {
             return Err(refusal("a process is still writing to the volume"));
         }

@@ -42,7 +42,7 @@ impl Session<'_> {
             self.volumes.record_moved_baselines(self.name);
         }
         let (index, usage) = match self.take_memory() {
-            Some(Memory::Source(index, usage)) if is_final => (Some(index), usage),
+            Some(Memory::Source(index, usage)) if is_final => (Some(*index), usage),
             _ => ((is_file && is_final).then(Index::new).transpose()?, Usage::measure(&root)?),
         };
         let is_suitable = || is_file || tree.check_suitable().is_ok();

@@ -149,6 +149,25 @@ impl World {
         self.view.nodes.iter_mut().find(|it| it.0.id == node(name).id)
     }
 
+    fn add_status(&mut self, kind: &str, name: &str, host: &str, version: &[&str]) {
+        let version = version.first().map(|it| DataVersion {
+            digest: (*it).into(),
+            modified: it.parse().unwrap(),
+            changed: it.parse().unwrap(),
+            ..<_>::default()
+        });
+        let (has_content, is_network) = (kind == "content" || version.is_some(), kind == "network");
+        let status = DataStatus {
+            exists: true,
+            has_content,
+            kind: kind.into(),
+            is_network,
+            version,
+            ..<_>::default()
+        };
+        self.statuses.entry(name.into()).or_default().insert(node(host).id, status);
+    }
+
     /// A service `NAME-other` is in another stack.
     fn add_fact(&mut self, fact: &str) {
         match fact.split(' ').collect::<Vec<_>>()[..] {
@@ -207,23 +226,7 @@ impl World {
                 host,
                 ref version @ ..,
             ] => {
-                let version = version.first().map(|it| DataVersion {
-                    digest: (*it).into(),
-                    modified: it.parse().unwrap(),
-                    changed: it.parse().unwrap(),
-                    ..<_>::default()
-                });
-                let (has_content, is_network) =
-                    (kind == "content" || version.is_some(), kind == "network");
-                let status = DataStatus {
-                    exists: true,
-                    has_content,
-                    kind: kind.into(),
-                    is_network,
-                    version,
-                    ..<_>::default()
-                };
-                self.statuses.entry(name.into()).or_default().insert(node(host).id, status);
+                self.add_status(kind, name, host, version);
             }
             ["baseline", name, digest] => {
                 let status = self.statuses.get_mut(name).unwrap().get_mut(&node("here").id);
