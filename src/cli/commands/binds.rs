@@ -2,16 +2,19 @@
 
 use std::net::IpAddr;
 
-use super::standby::normalize;
+use super::standby::{node_id, normalize};
 use crate::base::escape;
-use crate::cli::client::Client;
+use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::engine::volume::{ClusterVolumeList, DataStatus, ReplacedEdit};
 use crate::model::local_data::contains;
 use crate::model::service::HOST_GATEWAY;
 use crate::model::volume::is_bind;
+
+/// How long a node may take to list the edits that it has set aside.
+const STATUS_TIMEOUT_SECS: u64 = 10;
 
 /// Refuses the name of a missing volume if `./NAME` is a claimed bind.
 pub(super) fn check_not_meant(name: &str, listed: &ClusterVolumeList) -> Result<(), CliError> {
@@ -37,6 +40,41 @@ pub(super) fn explain_renames(
         "Services write to {paths}, so the old files on {from}, and any that {to} has there, are \
          renamed to NAME.replaced-DATE-N."
     ))
+}
+
+/// Names the edits that a node has set aside when it received `data`. `node` selects that node, and
+/// `to` is its name. The data has already moved, so a node that does not respond is only a warning.
+pub(super) fn report_replaced_edits(
+    data: &[String],
+    node: &str,
+    to: &str,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    for bind in data.iter().filter(|name| is_bind(name)) {
+        let warnings = match fetch_replaced_edits(bind, node, &ctx.client) {
+            Ok(edits) => {
+                Vec::from_iter(edits.iter().map(|ReplacedEdit { path, new_path, .. }| {
+                    format!("WARNING: {to} had its own version of {path}, which is now {new_path}.")
+                }))
+            }
+            Err(error) => vec![format!(
+                "WARNING: cannot ask {to} whether it has set edits in {bind} aside, so see the log \
+                 of its daemon: {error}"
+            )],
+        };
+        warnings.iter().try_for_each(|warning| ctx.print_error(&escape::single_line(warning)))?;
+    }
+    Ok(())
+}
+
+fn fetch_replaced_edits(
+    bind: &str,
+    node: &str,
+    client: &Client,
+) -> Result<Vec<ReplacedEdit>, CliError> {
+    let target = client.on_node(&node_id(client, Some(node))?.unwrap_or_default());
+    let route = format!("/skep/data?name={}", encode(bind));
+    Ok(target.get_within::<DataStatus>(&route, STATUS_TIMEOUT_SECS)?.replaced_edits)
 }
 
 /// Lists the paths within `data` that services write to, if there are any.

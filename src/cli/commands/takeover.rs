@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::de::IgnoredAny;
 
-use super::{backup, node, standby};
+use super::{backup, binds, node, standby};
 use crate::base::escape;
 use crate::cli::args::backup::Takeover;
 use crate::cli::client::project::ProjectClient;
@@ -40,11 +40,14 @@ pub(crate) fn run(args: &Takeover, ctx: &mut Context) -> Result<(), CliError> {
         }
     }
     let mut failures = Vec::new();
-    for Promotion { id, data, node_name, .. } in &plan.promotions {
-        let data = data.join(", ");
+    for Promotion { id, data, node_id, node_name, .. } in &plan.promotions {
+        let names = data.join(", ");
         match standby::promote_after_loss(id, args.allow_damaged, ctx)? {
-            None => ctx.print_line(&format!("{data} is now on {node_name}."))?,
-            Some(cause) => failures.push(format!("{data} was not promoted: {cause}")),
+            None => {
+                ctx.print_line(&format!("{names} is now on {node_name}."))?;
+                binds::report_replaced_edits(data, node_id, node_name, ctx)?;
+            }
+            Some(cause) => failures.push(format!("{names} was not promoted: {cause}")),
         }
     }
     if failures.is_empty() {

@@ -405,7 +405,8 @@ fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
         _ if error.is_empty() => String::new(),
         _ => format!(". The old copy stays on {from}: {error}"),
     };
-    ctx.print_error(&format!("Moved {volumes} to {to}{note}"))
+    ctx.print_error(&format!("Moved {volumes} to {to}{note}"))?;
+    binds::report_replaced_edits(&ended.volumes, to, to, ctx)
 }
 
 /// The moves, with their progress if the leader responds.

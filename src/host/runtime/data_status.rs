@@ -69,6 +69,7 @@ impl Runtime {
         let is_host_path = is_bind(name);
         let baseline = with_version.then(|| self.volumes.baseline(name)).flatten();
         let stamp = is_host_path.then(|| DataStamp::find(&self.volumes.index().binds(), name));
+        let replaced_edits = self.volumes.replaced_edits(name);
         fs_timeout::run(&path.clone(), &description, move || {
             let status = DataStatus { stamp, ..inspect(&path, measure)? };
             let version = with_version.then(|| data_version::read(&path)).flatten();
@@ -76,7 +77,15 @@ impl Runtime {
             let real_path =
                 Some(mount_table::resolve(&path)).filter(|real| is_host_path && *real != path);
             let real_path = real_path.map(|real| real.display().to_string()).unwrap_or_default();
-            Ok(DataStatus { real_path, version, baseline, standby_space, free_space, ..status })
+            Ok(DataStatus {
+                real_path,
+                version,
+                baseline,
+                standby_space,
+                free_space,
+                replaced_edits,
+                ..status
+            })
         })
     }
 }

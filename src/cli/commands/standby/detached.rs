@@ -3,6 +3,7 @@
 use super::{ask, fetch, names};
 use crate::cli::args::standby::Promote;
 use crate::cli::client::{Client, encode};
+use crate::cli::commands::binds::report_replaced_edits;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
@@ -99,6 +100,7 @@ impl Detached {
         let effect = "It takes the place of any files there, which are kept as NAME.replaced-DATE-N. \
                       Its restore points are deleted.";
         self.change(effect, args.force, &format!("allowDamaged={}", args.allow_damaged), ctx)?;
+        report_replaced_edits(&standby.data, &standby.node_id, host, ctx)?;
         for claimed in
             volumes.iter().chain(&binds).filter(|it| it.claimed && standby.covers(&it.name))
         {

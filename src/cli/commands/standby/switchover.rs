@@ -100,6 +100,7 @@ pub(super) fn describe(standby: &Standby, client: &Client) -> Result<String, Cli
 pub(super) fn finish(old: &Standby, is_lossless: bool, ctx: &mut Context) -> Result<(), CliError> {
     let (from, to) = (&old.holder_name, &old.node_name);
     ctx.print_error(&format!("The data is now on {to}."))?;
+    binds::report_replaced_edits(&old.data, &old.node_id, to, ctx)?;
     let is_successor = |it: &Standby| {
         it.name == old.name && it.node_id == old.holder_id && it.state != StandbyState::Removing
     };

@@ -111,12 +111,20 @@ engine! {
             /// The stamp that the node stores for a host path, even if the path no longer exists.
             /// Absent up to release 0.9.0.
             stamp: Option<DataStamp>,
+            /// The edits that the node set aside when a move or a promotion brought this copy.
+            /// Absent up to release 0.9.0, and after a restart of the daemon.
+            replaced_edits: Vec<ReplacedEdit>,
         }
     }
 
     /// As [`crate::model::volume_copy::Stamp`]. Both fields are 0 for a path without a stamp.
     DataStamp {
         always { id: u64, generation: u64 }
+    }
+
+    /// A file or directory that a node has renamed, and that was not known to be unedited.
+    ReplacedEdit {
+        always { path: String, new_path: String }
     }
 
     FreeSpace {

@@ -30,6 +30,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+use self::bind::replaced_edits::ReplacedEdits;
 pub(crate) use self::index::Index;
 pub(super) use self::mounter::Mounter;
 pub(crate) use self::options::has_options;
@@ -79,6 +80,7 @@ pub struct Volumes {
     index: Index,
     claims: claims::NodeClaims,
     standbys: standby::Standbys,
+    replaced_edits: ReplacedEdits,
     mounter: Mounter,
     transfers: Arc<Transfers>,
 }
@@ -169,6 +171,7 @@ impl Volumes {
             index: Index::new(),
             claims: claims::NodeClaims::default(),
             standbys: standby::Standbys::default(),
+            replaced_edits: ReplacedEdits::default(),
             mounter,
         };
         volumes.clear_leftovers()?;

@@ -20,6 +20,7 @@ mod project_files;
 mod project_folder;
 mod rehearsal;
 mod removal;
+mod replaced_edits;
 mod restored_images;
 mod rows;
 mod standby_contents;

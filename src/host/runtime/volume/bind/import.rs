@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use super::Obstacle;
 use super::merge::Merge;
-use super::publish::{Previous, add_missing, create_staging, staging_name};
+use super::publish::{Previous, add_missing, create_staging, staging_name, unused_path};
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
 use crate::host::runtime::volume::archive::{ImportError, ImportMode, extract};
@@ -148,8 +148,9 @@ impl Volumes {
         let merge = Merge::new(path, staged, baseline);
         if let Some(merge) = merge.as_ref().filter(|merge| !merge.replaces_root()) {
             return self.with_bind_locked(name, || {
-                let aside = merge.set_replaced_aside(is_live.then_some(trash))?;
-                merge.add_incoming().map(|()| aside)
+                let aside = unused_path(path);
+                merge.set_replaced_aside(&aside, is_live.then_some(trash))?;
+                merge.add_incoming().map(|()| aside.exists().then_some(aside))
             });
         }
         let is_unedited = merge.is_some_and(|merge| merge.edits.conflicts.is_empty());

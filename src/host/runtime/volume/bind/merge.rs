@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW};
 
-use super::publish::{rename, unused_name};
+use super::publish::rename;
 use crate::host::runtime::copyup;
 use crate::host::runtime::data_version::Content;
 use crate::host::runtime::error::{IoContext, RuntimeError};
@@ -54,20 +54,26 @@ impl<'a> Merge<'a> {
         self.replaced().any(String::is_empty)
     }
 
-    /// Moves the own files that the staged copy replaces to a new directory beside the bind source,
-    /// and returns that directory. With `trash`, those that nobody has edited go there instead.
+    /// The relative paths of the own files that differ from the staged copy and from the baseline.
+    pub(super) fn own_edits(&self) -> Vec<PathBuf> {
+        let edited = self.edits.ours.iter().chain(&self.edits.conflicts);
+        edited.filter_map(|name| self.own.paths.get(name).cloned()).collect()
+    }
+
+    /// Moves the own files that the staged copy replaces to the new directory `aside`, which is
+    /// created only if it gets a file. With `trash`, those that nobody has edited go there instead.
     pub(super) fn set_replaced_aside(
         &self,
+        aside: &Path,
         trash: Option<&Path>,
-    ) -> Result<Option<PathBuf>, RuntimeError> {
-        let aside = self.path.with_file_name(unused_name(self.path));
+    ) -> Result<(), RuntimeError> {
         for name in self.replaced() {
             let Some(relative) = self.own.paths.get(name) else { continue };
-            let target = trash.filter(|_| self.edits.theirs.contains(name)).unwrap_or(&aside);
+            let target = trash.filter(|_| self.edits.theirs.contains(name)).unwrap_or(aside);
             let from = Entry::open(self.path, relative)?;
             rename(&from.path, &Entry::create_parents(target, relative, self.path)?.path)?;
         }
-        Ok(aside.exists().then_some(aside))
+        Ok(())
     }
 
     /// Moves the staged files into the gaps, and gives equal files the staged owner and mode.
@@ -181,8 +187,10 @@ mod tests {
         fs::write(staged.join(latin1), "incoming").unwrap();
 
         let merge = || Merge::new(&own, &staged, Some(&baseline)).unwrap();
-        let aside = merge().set_replaced_aside(None).unwrap().unwrap();
-        assert_eq!(merge().set_replaced_aside(None).unwrap(), None);
+        let [aside, second_aside] = ["aside", "second"].map(|name| own.with_file_name(name));
+        merge().set_replaced_aside(&aside, None).unwrap();
+        merge().set_replaced_aside(&second_aside, None).unwrap();
+        assert!(!second_aside.exists());
         merge().add_incoming().unwrap();
         merge().add_incoming().unwrap();
         let files = [own.join("sub/a"), own.join(latin1), aside.join(latin1)];
@@ -199,7 +207,7 @@ mod tests {
         let outside = own.with_file_name("outside");
         fs::rename(own.join("sub"), &outside).unwrap();
         std::os::unix::fs::symlink(&outside, own.join("sub")).unwrap();
-        merge.set_replaced_aside(None).unwrap_err();
+        merge.set_replaced_aside(&own.with_file_name("aside"), None).unwrap_err();
         merge.add_incoming().unwrap_err();
         assert_eq!(fs::read_to_string(outside.join("a")).unwrap(), "1");
         fs::remove_dir_all(own.parent().unwrap()).unwrap();

@@ -2,7 +2,8 @@
 //!
 //! `stamps` identifies this node's copies, `publish` puts new files at a path, `import` does that
 //! for an archive and `originals` for a move, and `superseded` renames a copy that services have left.
-//! For configuration, `merge` keeps the files that this node has changed since their `baselines`.
+//! For configuration, `merge` keeps the files that this node has changed since their `baselines`,
+//! and `replaced_edits` reports those that a move has to set aside.
 //!
 //! **Invariant:** the user's files are renamed, never deleted or overwritten. Only a switchover
 //! moves them away, into the standby copy, and a deploy drops the unedited copies of the files that
@@ -14,6 +15,7 @@ mod import;
 mod merge;
 mod originals;
 pub(super) mod publish;
+pub(super) mod replaced_edits;
 mod stamps;
 mod superseded;
 

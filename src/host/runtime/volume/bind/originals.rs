@@ -2,14 +2,14 @@
 //!
 //! Files that no service writes to stay if only this node has changed them since their baseline, or
 //! if the copy is only the empty directory that stood in for them. A project folder keeps its name
-//! and its own files.
+//! and its own files. Whatever is set aside is reported, unless the baseline shows that it is unedited.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::merge::Merge;
-use super::publish::{Previous, add_missing, set_differences_aside};
+use super::publish::{Previous, add_missing, entries, set_differences_aside, unused_path};
 use super::{Obstacle, locate};
 use crate::host::runtime::data_status;
 use crate::host::runtime::error::RuntimeError;
@@ -47,6 +47,8 @@ impl Volumes {
             return store_stamp().map(|()| Previous::Kept);
         }
         let merge = has_content.then(|| Merge::new(&path, staged, baseline.as_ref())).flatten();
+        // `None` if the copies are too large to compare.
+        let edited = merge.as_ref().map(Merge::own_edits);
         // The stamp separates the two steps of a merge, so that both are safe to repeat.
         let is_stamped = || self.index.stamp(name).is_some_and(|it| it.id == stamp.id);
         if let Some(merge) = merge.filter(|merge| !merge.replaces_root())
@@ -55,18 +57,36 @@ impl Volumes {
         {
             return self.with_bind_locked(name, || {
                 if !is_stamped() {
-                    merge.set_replaced_aside(None)?;
+                    let aside = unused_path(&path);
+                    // A step that fails may have moved some of the files.
+                    let result = merge.set_replaced_aside(&aside, None);
+                    self.record_replaced_edits(name, stamp, &merge.own_edits(), &aside);
+                    result?;
                     store_stamp()?;
                 }
                 merge.add_incoming().map(|()| Previous::Kept)
             });
         }
         if !staged.is_dir() || self.obstacle(&path)? != Some(Obstacle::Project) {
-            return self.publish_bind(name, staged, Some(stamp));
+            let previous = self.publish_bind(name, staged, Some(stamp))?;
+            if has_content && let Previous::SetAside(aside) = &previous {
+                // Without a baseline, one line for the whole bind says as much as one for each file.
+                let edited = edited.filter(|files| baseline.is_some() || files.is_empty());
+                let edited = edited.unwrap_or_else(|| vec![PathBuf::new()]);
+                self.record_replaced_edits(name, stamp, &edited, aside);
+            }
+            return Ok(previous);
         }
+        let edited = match edited {
+            Some(files) => files,
+            None => entries(&path)?.into_iter().map(PathBuf::from).collect(),
+        };
         self.with_bind_locked(name, || {
             if !is_stamped() {
-                set_differences_aside(&path, staged, &PROJECT_FILES)?;
+                let aside = unused_path(&path);
+                let result = set_differences_aside(&path, staged, &aside, &PROJECT_FILES);
+                self.record_replaced_edits(name, stamp, &edited, &aside);
+                result?;
                 store_stamp()?;
             }
             add_missing(&path, staged)?;

@@ -129,29 +129,29 @@ pub(crate) fn create_user_dir(path: &Path) -> Result<(), RuntimeError> {
 
 /// Renames a path to its [`unused_name`], and returns the new path.
 pub(crate) fn set_aside(path: &Path) -> Result<PathBuf, RuntimeError> {
-    let aside = path.with_file_name(unused_name(path));
+    let aside = unused_path(path);
     rename(path, &aside)?;
     log::warn!("keeping the previous {path:?} of this node as {aside:?}");
     Ok(aside)
 }
 
-/// Moves the entries that `staged` does not have alike to a new directory, and returns its path.
+/// Moves the entries that `staged` does not have alike to the new directory `aside`.
 /// Those whose names start with one of `kept` stay. The directory itself stays for its mounts.
 pub(super) fn set_differences_aside(
     path: &Path,
     staged: &Path,
+    aside: &Path,
     kept: &[&str],
-) -> Result<PathBuf, RuntimeError> {
-    let aside = path.with_file_name(unused_name(path));
+) -> Result<(), RuntimeError> {
     for entry in entries(path)? {
         let is_kept = kept.iter().any(|it| entry.to_string_lossy().starts_with(it));
         if !is_kept && !are_identical(&path.join(&entry), &staged.join(&entry)) {
-            create_user_dir(&aside)?;
-            copyup::copy_owner_and_mode(path, &aside)?;
+            create_user_dir(aside)?;
+            copyup::copy_owner_and_mode(path, aside)?;
             rename(&path.join(&entry), &aside.join(&entry))?;
         }
     }
-    Ok(aside)
+    Ok(())
 }
 
 /// Moves the entries of `staged` that a directory lacks into it.
@@ -161,7 +161,7 @@ pub(super) fn add_missing(path: &Path, staged: &Path) -> Result<(), RuntimeError
     missing.try_for_each(|entry| rename(&staged.join(&entry), &path.join(&entry)))
 }
 
-fn entries(path: &Path) -> Result<Vec<OsString>, RuntimeError> {
+pub(super) fn entries(path: &Path) -> Result<Vec<OsString>, RuntimeError> {
     let names =
         fs::read_dir(path).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
     names.context("list", path)
@@ -171,6 +171,11 @@ fn entries(path: &Path) -> Result<Vec<OsString>, RuntimeError> {
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), RuntimeError> {
     fs::rename(from, to).context("rename", from)?;
     to.parent().map_or(Ok(()), sync_dir)
+}
+
+/// The path beside `path` that has its [`unused_name`].
+pub(super) fn unused_path(path: &Path) -> PathBuf {
+    path.with_file_name(unused_name(path))
 }
 
 /// `NAME.replaced-DATE-NUMBER`.

@@ -1,0 +1,68 @@
+//! Reports the edits that a move or a promotion sets aside on this node.
+//!
+//! The log names each edit. The node also keeps the list of each bind's last publication in memory,
+//! so that the command that waits for the publication can print it.
+
+use std::path::{Path, PathBuf};
+
+use crate::base::collections::BTreeMap;
+use crate::base::sync::Mutex;
+use crate::host::runtime::volume::Volumes;
+use crate::model::engine::volume::ReplacedEdit;
+use crate::model::volume_copy::Stamp;
+
+/// The last publication that has set edits aside, by the name of the bind.
+#[derive(Debug, Default)]
+pub(in crate::host::runtime::volume) struct ReplacedEdits(Mutex<BTreeMap<String, Publication>>);
+
+#[derive(Debug)]
+struct Publication {
+    stamp_id: u64,
+    edits: Vec<ReplacedEdit>,
+}
+
+impl Volumes {
+    /// Logs and records those of the relative paths `edited` that are now in `aside`. A repeated
+    /// publication adds to the list of its earlier attempts.
+    pub(super) fn record_replaced_edits(
+        &self,
+        name: &str,
+        stamp: Stamp,
+        edited: &[PathBuf],
+        aside: &Path,
+    ) {
+        let mut edits = Vec::new();
+        for relative in edited {
+            let (path, new_path) = (join(Path::new(name), relative), join(aside, relative));
+            if new_path.symlink_metadata().is_ok() {
+                log::warn!("this node's own version of {path:?} is set aside as {new_path:?}");
+                edits.push(ReplacedEdit {
+                    path: path.display().to_string(),
+                    new_path: new_path.display().to_string(),
+                });
+            }
+        }
+        let mut publications = self.replaced_edits.0.lock();
+        let earlier = publications.remove(name).filter(|earlier| earlier.stamp_id == stamp.id);
+        edits.extend(earlier.into_iter().flat_map(|earlier| earlier.edits));
+        if !edits.is_empty() {
+            publications.insert(name.to_owned(), Publication { stamp_id: stamp.id, edits });
+        }
+    }
+
+    /// The edits that the publication of this node's current copy has set aside.
+    pub(in crate::host::runtime) fn replaced_edits(&self, name: &str) -> Vec<ReplacedEdit> {
+        let stamp_id = self.index.stamp(name).map(|stamp| stamp.id);
+        match self.replaced_edits.0.lock().get(name) {
+            Some(publication) if Some(publication.stamp_id) == stamp_id => {
+                publication.edits.clone()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Unlike [`Path::join`], adds no slash for the empty path, which stands for the bind itself.
+fn join(root: &Path, relative: &Path) -> PathBuf {
+    root.components().chain(relative.components()).collect()
+}
