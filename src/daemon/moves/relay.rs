@@ -100,15 +100,11 @@ fn forward(
                 let method = postcard::from_bytes(reader.data()).unwrap_or_default();
                 *progress.summary.lock() = Summary { method, ..*it };
             }
-            Message::Round(RoundMessage::Comparing) => {
-                progress.summary.lock().has_more_work = true;
-                continue;
-            }
+            Message::Round(RoundMessage::Comparing) => progress.summary.lock().has_more_work = true,
             Message::Round(RoundMessage::Stored(clock)) => {
                 let mut summary = progress.summary.lock();
                 summary.source_clock = *clock;
                 summary.daily_bytes = postcard::from_bytes(reader.data()).unwrap_or_default();
-                continue;
             }
             Message::Change(_) => {
                 _ = progress.done.fetch_add(reader.data().len() as u64, Ordering::Relaxed)
@@ -116,8 +112,14 @@ fn forward(
             _ => {}
         }
         let is_done = message == Message::Done;
-        let written = write_frame(&mut output, &message, reader.data())
-            .and_then(|()| if is_done || reader.is_drained() { output.flush() } else { Ok(()) });
+        let is_for_leader =
+            matches!(message, Message::Round(RoundMessage::Comparing | RoundMessage::Stored(_)));
+        // The other node may be waiting for a message that has preceded one for the leader.
+        let written =
+            if is_for_leader { Ok(()) } else { write_frame(&mut output, &message, reader.data()) }
+                .and_then(
+                    |()| if is_done || reader.is_drained() { output.flush() } else { Ok(()) },
+                );
         log_err!(trace, written, "cannot relay a message of node {node}");
         if is_done {
             return Ok(());
