@@ -294,7 +294,9 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     let node_removed = view.nodes.iter().all(|(it, _)| it.id != record.node);
     let is_node_down =
         view.nodes.iter().any(|(node, state)| node.id == record.node && *state == NodeState::Down);
-    let cannot_publish = !status.destination_problem.is_empty();
+    // Without its holder, no round can repair what has made a promotion fail.
+    let has_failed = !record.error.is_empty() && status.last_round.is_none() && !status.can_copy;
+    let cannot_publish = has_failed || !status.destination_problem.is_empty();
     let state = match record.state() {
         StandbyState::Current if node_removed || is_node_down || cannot_publish => {
             StandbyState::Behind

@@ -6,7 +6,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::Cluster;
-use super::volume_moves::{file, run, try_run, writer_on_a_worker};
+use super::volume_moves::{assert_fails, file, run, try_run, writer_on_a_worker};
+use crate::crash_recovery::power_cut;
 use crate::node::{Node, run_checked};
 use crate::test_registry::noise_archive;
 
@@ -62,7 +63,11 @@ fn with_default_settings_a_copy_is_behind_after_90_seconds_or_once_its_node_is_d
 fn after_a_restart_a_round_comes_first_and_the_comparison_follows() {
     let mut cluster = writer_on_a_worker();
     write_quiet_file(&cluster.nodes[1]);
-    add(&cluster, "--interval 5s ");
+    // These files come first, and take several slices.
+    for number in 0..5_000 {
+        fs::write(file(&cluster.nodes[1], "data", &format!("empty-{number}")), "").unwrap();
+    }
+    add(&cluster, "--interval 1s ");
     cluster.nodes[1].kill_daemon();
     cluster.nodes[2].kill_daemon();
     damage_quiet_file(&cluster.nodes[2]);
@@ -104,6 +109,22 @@ fn a_copy_that_has_lost_idle_files_is_reported_and_made_again() {
     manager.wait("the copy is whole", || (standby(manager)["State"] == "current").then_some(()));
     assert_eq!(fs::read(copied(other, "quiet").unwrap()).unwrap().len(), noise.len());
     assert_eq!(standby(manager)["Problem"], Value::Null);
+}
+
+#[test]
+fn a_copy_that_a_new_leader_could_not_promote_is_not_current() {
+    let mut cluster = writer_on_a_worker();
+    add(&cluster, "--interval 1h ");
+    power_cut(&mut cluster.nodes[1]);
+    fs::remove_file(copied(&cluster.nodes[2], "log").unwrap()).unwrap();
+    cluster.nodes[0].kill_daemon();
+    cluster.nodes[0].start_daemon();
+    cluster.wait_state(0, 2, "ready");
+    let manager = &cluster.nodes[0];
+    assert_fails(manager, "volume promote -f data", "is damaged");
+    assert_eq!(standby(manager)["State"], "behind");
+    let check = try_run(manager, "check --cluster");
+    assert!(check.out.contains("--allow-damaged"), "{check:?}");
 }
 
 /// Changes the queue of the switch's port towards a node.

@@ -71,6 +71,9 @@ pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm
     }
     let promote = format!("'skep volume promote {name}'");
     let remove = format!("'skep volume standby rm {name}'");
+    if standby.state == StandbyState::Behind && !standby.error.is_empty() {
+        text = format!("{text}; the last promotion or restore failed: {}", standby.error);
+    }
     let is_complete = !matches!(standby.state, StandbyState::Incomplete | StandbyState::Reversing);
     let remedy = if standby.problem_kind() == FailureKind::OlderSource {
         format!(
@@ -94,7 +97,6 @@ pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm
     } else if !is_complete && standby.problem.is_empty() {
         format!("This ends with the first round. To cancel the standby, run {remove}.")
     } else if standby.problem.is_empty() && !standby.error.is_empty() {
-        text = format!("{text}, and the last promotion or restore failed: {}", standby.error);
         format!(
             "This ends with the next round once that cause is gone. To cancel the standby, run {remove}."
         )

@@ -27,6 +27,10 @@ fn configuration_follows_a_moved_service() {
     site.wait_on("db", PI2);
 
     site.put(PI2, "~/app/app.conf", "edited on pi2");
+    site.put(PI1, "~/app/app.conf", "restarted");
+    let conflict = site.fails("compose restart");
+    assert!(conflict.contains("changed on both pi1 and pi2"), "{conflict}");
+    site.run("volume sync --prefer pi1 ./app.conf pi2");
     for text in ["restarted", "restarted again"] {
         site.put(PI1, "~/app/app.conf", text);
         site.run("compose restart");
