@@ -126,3 +126,31 @@ fn forward(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_for_the_leader_does_not_hold_back_the_message_before_it() {
+        let (source, mut holder) = UnixStream::pair().unwrap();
+        let (target, mut standby) = UnixStream::pair().unwrap();
+        let mut frames = Vec::new();
+        for message in [Message::End, Message::Round(RoundMessage::Comparing)] {
+            write_frame(&mut frames, &message, &[]).unwrap();
+        }
+        holder.write_all(&frames).unwrap();
+        standby.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let (received, summary) = std::thread::scope(|scope| {
+            let relay = scope
+                .spawn(|| run((NodeId::new(1), &source), (NodeId::new(2), &target), &|_, _| true));
+            let received = FrameReader::new(&mut standby).read();
+            for node in [&mut standby, &mut holder] {
+                write_frame(node, &Message::Done, &[]).unwrap();
+            }
+            (received, relay.join().unwrap())
+        });
+        assert_eq!(received.unwrap(), Message::End);
+        assert!(summary.unwrap().has_more_work);
+    }
+}

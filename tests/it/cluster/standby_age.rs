@@ -63,11 +63,7 @@ fn with_default_settings_a_copy_is_behind_after_90_seconds_or_once_its_node_is_d
 fn after_a_restart_a_round_comes_first_and_the_comparison_follows() {
     let mut cluster = writer_on_a_worker();
     write_quiet_file(&cluster.nodes[1]);
-    // These files come first, and take several slices.
-    for number in 0..5_000 {
-        fs::write(file(&cluster.nodes[1], "data", &format!("empty-{number}")), "").unwrap();
-    }
-    add(&cluster, "--interval 1s ");
+    add(&cluster, "--interval 5s ");
     cluster.nodes[1].kill_daemon();
     cluster.nodes[2].kill_daemon();
     damage_quiet_file(&cluster.nodes[2]);

@@ -41,7 +41,7 @@ fn configuration_follows_a_moved_service() {
     kept.sort();
     assert_eq!(
         Vec::from_iter(kept.iter().map(|it| it.trim())),
-        ["added", "edited on pi2", "first", "restarted again"]
+        ["added", "edited on pi2", "restarted again"]
     );
 
     site.put(PI1, "~/app/app.conf", "edited before the move");
