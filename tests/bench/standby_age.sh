@@ -41,12 +41,13 @@ start_database() {
   add_options=(--exclude "$shared")
 }
 
-# The task overwrites a block five times a second. Once /sync exists, it writes 64 MB in one call.
+# The task overwrites a block five times a second. Once /sync exists, it writes 80 MB in one call,
+# which delays the freezer. That file is outside the volume, so no pass waits for it first.
 start_file_writer() {
   # shellcheck disable=SC2016 # The task's shell expands it.
   create_service_on 1 writer --mount src=data,dst=/data web:local sh -c 'while sleep 0.2; do
     busybox dd if=/dev/urandom of=/data/busy bs=4k count=1 seek=$((RANDOM % 100)) conv=notrunc status=none
-    [ ! -e /sync ] || { busybox rm /sync; busybox dd if=/dev/zero of=/data/large bs=64M count=1 oflag=direct; }
+    [ ! -e /sync ] || { busybox rm /sync; busybox dd if=/dev/zero of=/large bs=80M count=1 oflag=direct; }
   done'
 }
 
@@ -112,7 +113,7 @@ while is_measuring; do
   sleep 1
   status_is State current || not_current=$((not_current + 1))
   age=$(($(field Age) > age ? $(field Age) : age)) pause=$(($(field Pause) > pause ? $(field Pause) : pause))
-  if [[ $scenario = sync && -z $has_synced ]] && (($(field Age) > 58000000000)); then
+  if [[ $scenario = sync && -z $has_synced ]] && (($(field Age) > 56000000000)); then
     touch "/proc/$(pgrep -of '^sh -c while')/root/sync"
     has_synced=1
   fi
@@ -120,6 +121,7 @@ done
 record_figure "seconds" $((SECONDS - start))
 [ "$scenario" = comparison ] || record_figure "rounds" $(($(field Number) - first))
 record_figure "longest pause, ms" $((pause / 1000000))
+[ "$scenario" != sync ] || ((pause > 2000000000)) || die "no round has waited for the write"
 expect_at_most "highest age, s" $((age / 1000000000)) 90
 expect_equal "samples that were not Current" $not_current 0
 [ "$missed_targets" = 0 ] || die "missed targets: $missed_targets"
