@@ -24,6 +24,9 @@ const PRINTED_MAX: usize = 50;
 /// Longer diagnostics are shortened to this many bytes.
 const LINE_BYTES_MAX: usize = 1000;
 
+/// The variables that every login shell has.
+const LOGIN_VARIABLES: [&str; 4] = ["HOME", "PATH", "PWD", "USER"];
+
 /// The flags that select and configure Compose files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LoadOptions {
@@ -44,6 +47,8 @@ pub(crate) struct LoadOptions {
     /// Whether `--skip-interpolation` is given.
     pub skip_interpolation: bool,
     pub skip_consistency: bool,
+    /// Of the environment, only [`LOGIN_VARIABLES`] and `COMPOSE_*` count.
+    pub skip_shell_variables: bool,
     /// The command does not select the dependencies of `services`.
     pub skip_dependencies: bool,
     pub need: Need,
@@ -134,6 +139,11 @@ pub(crate) fn load_silently(
     // A variable that is not UTF-8 counts as unset.
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .filter(|(name, _)| {
+            !options.skip_shell_variables
+                || name.starts_with("COMPOSE_")
+                || LOGIN_VARIABLES.contains(&name.as_str())
+        })
         .collect();
     let host = &*options.host;
     let options = loader::Options {

@@ -38,6 +38,10 @@ impl Tasks for Runtime {
         Ok(self.find_writers(&[path.to_owned()], Mounts::WithReadOnly)?.pop())
     }
 
+    fn reaching(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
+        Ok(self.running_writers(&[path.to_owned()])?.pop())
+    }
+
     fn running_with(&self, volume: &str) -> Result<Option<TaskId>, RuntimeError> {
         if is_bind(volume) {
             return Ok(self.find_writers(&[volume.to_owned()], Mounts::Writable)?.pop());

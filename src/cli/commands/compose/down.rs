@@ -10,11 +10,12 @@ use crate::cli::deploy::apply::{project_files, stop, volumes};
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::removal::list_removals;
-use crate::cli::deploy::spec::{image_of, key_of};
+use crate::cli::deploy::spec::{image_of, key_of, stack_of};
 use crate::cli::deploy::wait::wait_until_stopped;
 use crate::cli::error::{CliError, ignore_not_found, plain};
 use crate::compose::project::is_enabled;
 use crate::compose::translate::default_image;
+use crate::model::engine::service::Service;
 use crate::model::image::reference::Reference;
 use crate::model::local_data::LABEL_IMAGE;
 
@@ -60,7 +61,35 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
             ignore_not_found(ctx.client.delete(&cluster::record_path(&project.name)))?;
         }
     }
+    let images = without_shared(images, &project.name, ctx)?;
     remove_images(ctx, &images)
+}
+
+/// Leaves out the images of other projects' services. A node refuses only to remove the image of a
+/// container, but a service may need its image on any node.
+fn without_shared(
+    mut names: BTreeSet<String>,
+    project: &str,
+    ctx: &mut Context,
+) -> Result<BTreeSet<String>, CliError> {
+    if names.is_empty() {
+        return Ok(names);
+    }
+    let mut others: Vec<Service> = ctx.client.get("/services")?;
+    others.retain(|service| stack_of(&service.spec.labels) != Some(project));
+    for other in &others {
+        let Some(tag) = tag_of(image_of(&other.spec)) else { continue };
+        let is_shared = |name: &String| tag_of(name).is_some_and(|own| own == tag);
+        if let Some(name) = names.iter().find(|name| is_shared(name)) {
+            ctx.print_line(&format!("Keeping image {name}: service {} uses it", other.spec.name))?;
+        }
+        names.retain(|name| !is_shared(name));
+    }
+    Ok(names)
+}
+
+fn tag_of(image: &str) -> Option<String> {
+    Reference::parse(image).ok().map(|it| it.without_digest().with_default_tag().canonical())
 }
 
 /// The images that `--rmi` selects, and the digests that the services had under their tags.
@@ -112,11 +141,7 @@ fn remove_images(ctx: &mut Context, names: &BTreeSet<String>) -> Result<(), CliE
                 Err(error) if error.is_not_found() => continue,
                 Err(error) => return Err(error),
             };
-            if reported.insert(
-                Reference::parse(name)
-                    .ok()
-                    .map(|it| it.without_digest().with_default_tag().canonical()),
-            ) {
+            if reported.insert(tag_of(name)) {
                 ctx.print_line(&format!("{verb} image {name}{place}{reason}"))?;
             }
         }

@@ -67,7 +67,7 @@ pub(crate) fn check_folder(
     if !state.restoring.is_empty() {
         return Err(plain(format!(
             "the restore of project {name} has not ended, so its data may be a mixture: run 'skep \
-             compose restore {}' again{escape}",
+             compose -p {name} restore {}' again{escape}",
             argument(&state.restoring)
         )));
     }

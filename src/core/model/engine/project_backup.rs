@@ -56,6 +56,8 @@ engine! {
             left_out: Vec<LeftOut>,
             /// Of the cluster that ran the project. Release 0.9.0 wrote none.
             cluster_id: String = "ClusterID",
+            /// How the saved files differ from what was deployed. A restore prints these sentences.
+            differences: Vec<String>,
         }
     }
 
@@ -71,6 +73,12 @@ engine! {
             source: String,
             /// The name of the node to which constraints tie the group.
             node: String,
+            /// The paths in the containers at which services write to it.
+            targets: Vec<String>,
+            /// The content of a file that the project reads through a symbolic link in its folder.
+            is_linked_file: bool,
+            /// The folder of an earlier backup, which has files that the project's folder lacks.
+            is_earlier_folder: bool,
         }
     }
 
@@ -184,6 +192,7 @@ mod tests {
                 group: 0,
                 source: "./data".into(),
                 node: "pi2".into(),
+                ..SavedData::default()
             }],
             images: vec![archive(&image, "1-shop-web-latest.tar")],
             left_out: vec![LeftOut { name: "shop_cache".into(), reason: "it is excluded".into() }],

@@ -6,6 +6,7 @@
 mod alarms;
 mod backup_accidents;
 mod backup_contents;
+mod backup_files;
 mod destinations;
 mod edits;
 mod fixture;

@@ -144,7 +144,7 @@ fn up_refuses_a_restore_that_has_not_ended() {
     let refusal = site.fails("compose up -d");
     fs::remove_file(&volume).unwrap();
     fs::rename(site.path(PI1, "~/moved"), &volume).unwrap();
-    site.follow(&refusal, "compose restore");
+    site.follow(&refusal, "compose -p app restore");
     site.run("compose up -d");
     site.assert_all_serve(PI1, "first");
 }

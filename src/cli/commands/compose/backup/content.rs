@@ -7,7 +7,7 @@ use crate::cli::args::compose_data::Backup as Args;
 use crate::cli::client::{Client, data, encode};
 use crate::cli::commands::compose::standby::resolve;
 use crate::cli::context::Context;
-use crate::cli::deploy::spec::{image_of, key_of};
+use crate::cli::deploy::spec::{self, SLOT, image_of, key_of};
 use crate::cli::error::{CliError, plain};
 use crate::compose::node::Node;
 use crate::compose::project::Project;
@@ -36,6 +36,10 @@ pub(super) struct Content {
     /// What the archive of the folder leaves out.
     pub skipped: Vec<PathBuf>,
     pub left_out: Vec<LeftOut>,
+    /// What `--exclude` names.
+    excluded: Vec<String>,
+    /// The files of the folder that the project reads through a symbolic link.
+    pub linked_files: Vec<String>,
     /// The binds whose originals are in the archive of the folder. `up` copies them to their nodes.
     configuration: Vec<String>,
     pub warnings: Vec<String>,
@@ -93,16 +97,6 @@ impl Content {
                 )));
             }
         }
-        for path in files.files.iter().map(|it| &it.path).filter(|it| !contains(folder, it)) {
-            if !content.exports.iter().flat_map(|it| &it.names).any(|it| contains(it, path)) {
-                content.exports.push(Export {
-                    client: ctx.client.clone(),
-                    names: vec![path.clone()],
-                    bytes: 0,
-                    node: String::new(),
-                });
-            }
-        }
         if !content.is_folder_data {
             let inside = data
                 .iter()
@@ -114,7 +108,35 @@ impl Content {
             content.skip_backups(Path::new(folder), &real_target);
             content.bytes += Backup::estimate(Path::new(folder), &content.skipped);
         }
+        content.excluded = excluded;
+        files.files.iter().for_each(|file| content.add_file(&file.path, folder, &ctx.client));
         Ok(content)
+    }
+
+    /// Adds a file that the project reads, unless another archive has its content.
+    fn add_file(&mut self, path: &str, folder: &str, client: &Client) {
+        let mut exported = self.exports.iter().flat_map(|export| &export.names);
+        let mount = exported.find(|name| *name != folder && contains(name, path)).cloned();
+        if let Some(mount) = mount {
+            let real = mounts::resolve(path.as_ref());
+            if !real.starts_with(mounts::resolve(mount.as_ref())) {
+                let reason = format!("only the link {path} in a mounted directory leads to it");
+                self.leave_out(&real.to_string_lossy(), &reason);
+            }
+        } else if let Ok(inner) = Path::new(path).strip_prefix(folder) {
+            let is_linked =
+                mounts::resolve(path.as_ref()) != mounts::resolve(folder.as_ref()).join(inner);
+            if is_linked && !self.is_excluded(path) && Path::new(path).is_file() {
+                self.linked_files.push(path.to_owned());
+            }
+        } else {
+            self.exports.push(Export {
+                client: client.clone(),
+                names: vec![path.to_owned()],
+                bytes: 0,
+                node: String::new(),
+            });
+        }
     }
 
     fn leave_out(&mut self, name: &str, reason: &str) {
@@ -134,9 +156,17 @@ impl Content {
 
     /// Whether the backup saves this volume or bind source, or leaves it out on purpose.
     pub(super) fn accounts_for(&self, name: &str) -> bool {
-        let saved = self.exports.iter().flat_map(|export| &export.names);
-        let mut known = saved.chain(self.left_out.iter().map(|left_out| &left_out.name));
-        self.is_configuration(name) || known.any(|other| contains(other, name))
+        self.saves(name) || self.left_out.iter().any(|left_out| contains(&left_out.name, name))
+    }
+
+    pub(super) fn saves(&self, name: &str) -> bool {
+        let exported = self.exports.iter().flat_map(|export| &export.names);
+        self.is_configuration(name)
+            || exported.chain(&self.linked_files).any(|other| contains(other, name))
+    }
+
+    pub(super) fn is_excluded(&self, name: &str) -> bool {
+        self.excluded.iter().any(|excluded| contains(excluded, name))
     }
 
     fn is_configuration(&self, name: &str) -> bool {
@@ -258,6 +288,13 @@ pub(super) fn saved_service(spec: &ServiceSpec) -> SavedService {
         constraints: placement.constraints,
         platforms: placement.platforms,
     }
+}
+
+/// The paths in the containers at which these services write to a volume or bind source.
+pub(super) fn targets_of(specs: &[&ServiceSpec], name: &str) -> Vec<String> {
+    let all = specs.iter().flat_map(|service| spec::mounts(service));
+    let writable = all.filter(|mount| !mount.read_only && mount.source.replace(SLOT, "1") == name);
+    writable.map(|mount| mount.target.clone()).collect()
 }
 
 /// The mounts of this type in the file, including those of inactive profiles.

@@ -5,6 +5,9 @@
 //!
 //! The staging directory mirrors the paths of the backup's machine. It also has the env, secret and
 //! Compose files from outside the folder, so that the project loads there as it did originally.
+//!
+//! A file that the project reads through a link becomes a regular file of the folder, because the link
+//! may lead nowhere, or to the original's live file.
 
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, BufRead, BufReader, Write};
@@ -56,6 +59,8 @@ pub(super) struct Staged {
     /// The sources of the binds in the folder, relative to `root`.
     mounted: Vec<PathBuf>,
     outside: Vec<OutsideFile>,
+    /// The names of the linked files that the folder now has.
+    linked: Vec<String>,
 }
 
 impl Staged {
@@ -75,10 +80,13 @@ impl Staged {
             added: Vec::new(),
             mounted: Vec::new(),
             outside: Vec::new(),
+            linked: Vec::new(),
         };
         unpack(&backup.path_of(&manifest.files), &staged.root)?;
-        for SavedData { archive, source, .. } in &manifest.data {
-            if source.is_empty()
+        for SavedData { archive, source, is_linked_file, .. } in &manifest.data {
+            if *is_linked_file {
+                staged.add_linked_file(&archive.name, &folder, &backup.path_of(archive))?;
+            } else if source.is_empty()
                 && is_bind(&archive.name)
                 && archive.bytes <= OUTSIDE_FILE_BYTES_MAX
             {
@@ -95,17 +103,66 @@ impl Staged {
         if unpacked.starts_with(&self.root) || self.root.starts_with(&unpacked) {
             return Ok(());
         }
-        let scratch = self.target.join(STAGING).join("archive");
-        let extracted = unpack(archive, &scratch)?;
-        let is_single = extracted.entries == 1 && !extracted.has_root;
-        let file = entries(&scratch)?.pop().map(|entry| scratch.join(entry));
-        if let Some(file) = file.filter(|file| is_single && file.is_file() && !file.is_symlink()) {
+        if let Some(file) = self.unpack_file(archive)? {
             let parent = unpacked.parent().unwrap_or(&unpacked);
             let moved = fs::create_dir_all(parent).and_then(|()| fs::rename(file, &unpacked));
             moved.map_err(failed(&unpacked))?;
             self.outside.push(OutsideFile { name: name.to_owned(), unpacked, relative: None });
         }
-        fs::remove_dir_all(&scratch).map_err(failed(&scratch))
+        Ok(())
+    }
+
+    /// Unpacks the archive, and returns its file if it has a single one.
+    fn unpack_file(&self, archive: &Path) -> Result<Option<PathBuf>, CliError> {
+        let scratch = self.target.join(STAGING).join("archive");
+        if_exists(fs::remove_dir_all(&scratch)).map_err(failed(&scratch))?;
+        let extracted = unpack(archive, &scratch)?;
+        let is_single = extracted.entries == 1 && !extracted.has_root;
+        let file = entries(&scratch)?.pop().map(|entry| scratch.join(entry));
+        Ok(file.filter(|file| is_single && file.is_file() && !file.is_symlink()))
+    }
+
+    /// Replaces the links on the way to a file with directories, and the last one with the file.
+    /// `folder` is that of the backup.
+    fn add_linked_file(
+        &mut self,
+        name: &str,
+        folder: &Path,
+        archive: &Path,
+    ) -> Result<(), CliError> {
+        let original = clean(Path::new(name));
+        let inner = original.strip_prefix(folder).ok().filter(|inner| inner.file_name().is_some());
+        let (Some(inner), Some(file)) = (inner, self.unpack_file(archive)?) else {
+            return Err(plain("the backup has an invalid linked file, so nothing was changed"));
+        };
+        let path = self.root.join(inner);
+        let mut parents = Vec::from_iter(inner.ancestors().skip(1).map(|it| self.root.join(it)));
+        parents.reverse();
+        let real_root = self.root.canonicalize().map_err(failed(&self.root))?;
+        let stays_inside = path.canonicalize().is_ok_and(|real| {
+            real.starts_with(&real_root) && are_equal(&real, &file).unwrap_or(false)
+        });
+        if !stays_inside {
+            // A linked directory may lead to the disk with the data. At the original's path it
+            // stays, and the file is imported through it.
+            if self.target == folder && parents.iter().any(|parent| parent.is_symlink()) {
+                return Ok(());
+            }
+            for parent in &parents {
+                if parent.is_symlink() {
+                    fs::remove_file(parent).map_err(failed(parent))?;
+                }
+                fs::create_dir_all(parent).map_err(failed(parent))?;
+            }
+            fs::rename(file, &path).map_err(failed(&path))?;
+        }
+        self.linked.push(name.to_owned());
+        Ok(())
+    }
+
+    /// Whether the folder has the file of this archive, which then needs no import.
+    pub(super) fn has_linked_file(&self, saved: &SavedData) -> bool {
+        saved.is_linked_file && self.linked.contains(&saved.archive.name)
     }
 
     /// Only a relative path leads the loader to the staged copy of an outside file.

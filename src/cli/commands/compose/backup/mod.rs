@@ -6,6 +6,8 @@
 //! content          decides what a backup contains
 //! unclaimed        finds the file's data that no service claims
 //! previous         refuses to replace a backup after an accident
+//! earlier          keeps the files that a new folder lacks
+//! differences      compares the saved files with the deployed services
 //! stop             stops and starts the services for `--stop`
 //! images           selects and exports its images
 //! folder           the backup's own folder
@@ -21,6 +23,8 @@
 //! restore changes nothing until every archive is verified, and `up` refuses until it has ended.
 
 mod content;
+mod differences;
+mod earlier;
 mod files;
 mod folder;
 mod images;
@@ -40,11 +44,20 @@ use std::path::Path;
 
 pub(super) use self::restore::run as restore;
 pub(super) use self::save::run as save;
+use crate::base::escape;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> CliError {
     |error| plain(format!("{}: {error}", path.display()))
+}
+
+fn warn<'a>(
+    warnings: impl IntoIterator<Item = &'a String>,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let mut lines = warnings.into_iter().map(|warning| format!("WARNING: {warning}"));
+    lines.try_for_each(|line| ctx.print_error(&escape::single_line(&line)))
 }
 
 fn require_local(ctx: &Context) -> Result<(), CliError> {

@@ -3,8 +3,10 @@
 //! The checks compare the project with the previous backup, and store nothing. A refusal therefore
 //! holds until the user restores that backup, or replaces it with `--replace`.
 //!
-//! `archive::origin` identifies data that a service has recreated. Data without an origin counts as
-//! lost if it has become empty or much smaller, or if it is on another cluster without a restore.
+//! New data that has taken the mount point of dropped data is compared with that data.
+//!
+//! `archive::origin` identifies data that a service has recreated. Data also counts as lost if it
+//! has become empty or much smaller, or if it has no origin and is on another cluster without a restore.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -28,7 +30,7 @@ use crate::model::engine::service::ServiceSpec;
 use crate::model::local_data::parse_volume_name;
 use crate::model::volume::{argument, is_bind};
 
-/// Data without an origin counts as lost if its archive has shrunk by this factor.
+/// Data counts as lost if its archive has shrunk by this factor.
 const SHRINK_FACTOR: u64 = 10;
 
 /// The backup that a new one would replace.
@@ -43,6 +45,8 @@ struct SavedCopy {
     name: String,
     path: PathBuf,
     bytes: u64,
+    /// Where services wrote to it.
+    targets: Vec<String>,
 }
 
 /// Returns nothing for an archive that is missing or damaged, so that a new backup can replace it.
@@ -64,27 +68,29 @@ impl Previous {
         file: &Project,
         content: &Content,
     ) -> Self {
-        let copy = |name: String, archive: &Archive| SavedCopy {
+        let copy = |name: String, archive: &Archive, targets: &[String]| SavedCopy {
             name,
             path: folder.path_of(archive),
             bytes: archive.bytes,
+            targets: targets.to_vec(),
         };
         let mut data = Vec::new();
         if manifest.is_folder_data {
-            data.push(copy(file.directory.display().to_string(), &manifest.files));
+            data.push(copy(file.directory.display().to_string(), &manifest.files, &[]));
         }
-        for saved in &manifest.data {
+        for saved in manifest.data.iter().filter(|saved| !saved.is_earlier_folder) {
             let name = if saved.source.is_empty() || content.accounts_for(&saved.archive.name) {
                 saved.archive.name.clone()
             } else {
                 file.resolve(&saved.source).display().to_string()
             };
-            data.push(copy(name, &saved.archive));
+            data.push(copy(name, &saved.archive, &saved.targets));
         }
         Self { manifest, data }
     }
 
-    /// Describes the data that the file still mounts, and that only the previous backup has.
+    /// Describes the data that only the previous backup has, but that the user has not removed from
+    /// the file.
     pub(super) fn missing_data(
         &self,
         project: &Deployed,
@@ -93,15 +99,36 @@ impl Previous {
     ) -> Vec<String> {
         let mut problems = Vec::new();
         for SavedCopy { name, .. } in &self.data {
-            // The archive of the folder has the binds in it that no service claims.
-            let path = Path::new(name);
-            let is_in_folder = path.starts_with(&file.directory)
-                && path.read_dir().map_or(path.is_file(), |mut entries| entries.next().is_some());
-            if !content.accounts_for(name) && !is_in_folder && is_mounted(name, project, file) {
+            if content.is_excluded(name) {
+                problems.push(format!("it has {}, which is excluded now", label(name)));
+            } else if !content.accounts_for(name)
+                && !is_in_folder(name, file)
+                && is_mounted(name, project, file)
+            {
                 problems.push(format!("it has {}, which the project has lost", label(name)));
             }
         }
         problems
+    }
+
+    /// Names the data of the previous backup that the new one does not have.
+    pub(super) fn dropped_data(&self, file: &Project, content: &Content) -> Vec<String> {
+        let is_dropped = |name: &&String| {
+            !content.saves(name) && (content.is_excluded(name) || !is_in_folder(name, file))
+        };
+        let dropped = self.data.iter().map(|saved| &saved.name).filter(is_dropped);
+        dropped
+            .map(|name| format!("the backup drops {}, which the previous one had", label(name)))
+            .collect()
+    }
+
+    /// Gives the data of a project that is down the targets that its last backup has recorded.
+    pub(super) fn keep_targets(&self, new: &mut Manifest) {
+        for data in new.data.iter_mut().filter(|data| data.targets.is_empty()) {
+            if let Some(saved) = self.data.iter().find(|saved| saved.name == data.archive.name) {
+                data.targets.clone_from(&saved.targets);
+            }
+        }
     }
 
     /// Describes the data of the `new` backup that does not descend from that of the previous one.
@@ -109,45 +136,75 @@ impl Previous {
         &self,
         new: &Manifest,
         folder: &BackupFolder,
+        content: &Content,
         state: &ProjectState,
     ) -> Vec<String> {
         let is_redeployed = !self.manifest.cluster_id.is_empty()
             && self.manifest.cluster_id != new.cluster_id
             && !state.is_restored;
+        let change = |saved: &SavedCopy, archive: &Archive, inner: &Path| {
+            let old = summarize(&saved.path, inner)?;
+            let current = summarize(&folder.path_of(archive), inner).unwrap_or_default();
+            match compare(&old, &current) {
+                Comparison::Emptied => Some("is empty now".to_owned()),
+                Comparison::Recreated => Some("has been recreated since".to_owned()),
+                _ if old.files == Files::None || !inner.as_os_str().is_empty() => None,
+                Comparison::Unknown if is_redeployed => {
+                    Some("was not restored on this new cluster".to_owned())
+                }
+                _ if archive.bytes < saved.bytes / SHRINK_FACTOR => {
+                    let [from, to] = [saved.bytes, archive.bytes].map(human_size_3);
+                    Some(format!("has shrunk from {from} to {to}"))
+                }
+                Comparison::Same | Comparison::Unknown => None,
+            }
+        };
         let mut problems = Vec::new();
         for saved in &self.data {
             let mut archives = new.data.iter().map(|data| &data.archive).chain([&new.files]);
-            let Some(archive) = archives.find(|archive| archive.name == saved.name) else {
-                continue;
-            };
-            let mut names = Vec::from_iter(state.groups.iter().flat_map(|group| &group.data));
-            names.retain(|name| **name != saved.name);
-            // One archive also has the binds that are inside its own.
-            for name in [&saved.name].into_iter().chain(names) {
-                let Ok(inner) = Path::new(name).strip_prefix(&saved.name) else { continue };
-                let Some(old) = summarize(&saved.path, inner) else { continue };
-                let current = summarize(&folder.path_of(archive), inner).unwrap_or_default();
-                let change = match compare(&old, &current) {
-                    Comparison::Same => continue,
-                    Comparison::Emptied => "is empty now".to_owned(),
-                    Comparison::Recreated => "has been recreated since".to_owned(),
-                    Comparison::Unknown if *name != saved.name => continue,
-                    Comparison::Unknown if is_redeployed => {
-                        "was not restored on this new cluster".to_owned()
+            if let Some(archive) = archives.find(|archive| archive.name == saved.name) {
+                let mut names = Vec::from_iter(state.groups.iter().flat_map(|group| &group.data));
+                names.retain(|name| **name != saved.name);
+                // One archive also has the binds that are inside its own.
+                for name in [&saved.name].into_iter().chain(names) {
+                    let Ok(inner) = Path::new(name).strip_prefix(&saved.name) else { continue };
+                    if let Some(change) = change(saved, archive, inner) {
+                        problems.push(format!("it has {}, which {change}", label(name)));
                     }
-                    Comparison::Unknown if archive.bytes < saved.bytes / SHRINK_FACTOR => {
-                        let [from, to] = [saved.bytes, archive.bytes].map(human_size_3);
-                        format!("has shrunk from {from} to {to}")
-                    }
-                    Comparison::Unknown => continue,
-                };
-                problems.push(format!("it has {}, which {change}", label(name)));
+                }
+            } else if !content.saves(&saved.name) {
+                let successors = self.successors(saved, new);
+                let is_other = |archive: &&Archive| change(saved, archive, Path::new("")).is_some();
+                if let Some(first) = successors.first()
+                    && successors.iter().all(is_other)
+                {
+                    problems.push(format!(
+                        "it has {}, in whose place {} has started without that data",
+                        label(&saved.name),
+                        label(&first.name)
+                    ));
+                }
             }
         }
         problems
     }
 
-    /// Fails if there are `problems`, and lists the ways forward. `options` are those of the deploy.
+    /// The archives of the data that has taken a mount point of `dropped` since the previous backup.
+    fn successors<'a>(&self, dropped: &SavedCopy, new: &'a Manifest) -> Vec<&'a Archive> {
+        let had_target = |name: &String, target: &String| {
+            self.data.iter().any(|saved| saved.name == *name && saved.targets.contains(target))
+        };
+        let successors = new.data.iter().filter(|data| {
+            let mut targets = data.targets.iter();
+            targets.any(|target| {
+                dropped.targets.contains(target) && !had_target(&data.archive.name, target)
+            })
+        });
+        successors.map(|data| &data.archive).collect()
+    }
+
+    /// Fails if there are `problems` and no `--replace`, and lists the ways forward. `options` are
+    /// those of the deploy.
     pub(super) fn refuse(
         &self,
         problems: &[String],
@@ -155,7 +212,7 @@ impl Previous {
         target: &Path,
         options: &[String],
     ) -> Result<(), CliError> {
-        if problems.is_empty() {
+        if problems.is_empty() || args.replace {
             return Ok(());
         }
         let Manifest { project, created, .. } = &self.manifest;
@@ -180,7 +237,6 @@ impl Previous {
             command_line(&format!("{backup}{}", argument(&other_folder(target).to_string_lossy()))),
             "If the current data is right, replace that backup for good:".to_owned(),
             command_line(&format!("{backup}--replace {folder}")),
-            "Data that is meant to be empty at times needs --exclude.".to_owned(),
         ];
         Err(plain(lines.join("\n")))
     }
@@ -209,13 +265,20 @@ fn compare(old: &Summary, current: &Summary) -> Comparison {
     }
 }
 
+/// The archive of the folder has the binds in it that no service claims.
+fn is_in_folder(name: &str, file: &Project) -> bool {
+    let path = Path::new(name);
+    path.starts_with(&file.directory)
+        && path.read_dir().map_or(path.is_file(), |mut entries| entries.next().is_some())
+}
+
 /// Without quotes, so that the message gets the names in the user's file.
-fn label(name: &str) -> String {
+pub(super) fn label(name: &str) -> String {
     if is_bind(name) { name.to_owned() } else { format!("volume {name}") }
 }
 
 /// Whether a service of the file would use this data. Otherwise the user has dropped it.
-fn is_mounted(name: &str, project: &Deployed, file: &Project) -> bool {
+pub(super) fn is_mounted(name: &str, project: &Deployed, file: &Project) -> bool {
     if is_bind(name) {
         return bind_sources(file).any(|source| file.resolve(source) == Path::new(name));
     }

@@ -9,7 +9,7 @@ use super::overrides::Overrides;
 use super::owners::{Owners, copies};
 use super::restored_images::RestoredImages;
 use super::targets::{Import, NodeView, Redirect, Targets, real_name};
-use super::{failed, require_local};
+use super::{failed, require_local, warn};
 use crate::archive::Privileged;
 use crate::base::collections::BTreeSet;
 use crate::base::escape;
@@ -29,7 +29,7 @@ use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::standby::explain_left_out;
 use crate::compose::project::Project;
 use crate::model::engine::project::ProjectChange;
-use crate::model::engine::project_backup::Manifest;
+use crate::model::engine::project_backup::{Manifest, SavedData};
 use crate::model::engine::volume::ClusterVolume;
 use crate::model::local_data::overlaps;
 use crate::model::volume::{argument, is_bind};
@@ -113,9 +113,26 @@ pub(in crate::cli::commands::compose) fn run(
         shared_tags: images.shared_tags(),
         ..<_>::default()
     })?;
-    explain_left_out(&mut manifest.left_out.iter(), "backup", ctx)?;
+    explain_backup(&manifest, ctx)?;
     images.check_available(&plan.command, ctx)?;
     ctx.print_line(&format!("Restored project {name}. Start it with '{} up -d'.", plan.command))
+}
+
+/// Says what the backup lacks, and how the restored project differs from the one that was saved.
+fn explain_backup(manifest: &Manifest, ctx: &mut Context) -> Result<(), CliError> {
+    explain_left_out(&mut manifest.left_out.iter(), "backup", ctx)?;
+    for SavedData { source, .. } in manifest.data.iter().filter(|data| data.is_earlier_folder) {
+        let line = format!("{source} has files that the project's last folder lacked.");
+        ctx.print_error(&escape::single_line(&line))?;
+    }
+    warn(&manifest.differences, ctx)?;
+    if !manifest.differences.is_empty() {
+        ctx.print_error(
+            "Before you start the project, correct its files or set its variables. Otherwise a \
+             service may start on empty data.",
+        )?;
+    }
+    Ok(())
 }
 
 fn name_of(file: &Project) -> Option<&str> {

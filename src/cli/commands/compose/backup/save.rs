@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use super::content::{Content, saved_service, source_of};
+use super::content::{Content, saved_service, source_of, targets_of};
+use super::earlier::EarlierFolder;
 use super::folder::{BackupFolder, absolute};
 use super::images::Images;
 use super::previous::{Previous, unfinished_update};
-use super::{failed, options, require_local, stop, unclaimed};
+use super::{differences, failed, options, require_local, stop, unclaimed, warn};
 use crate::archive::{ArchiveError, Backup, copy_backup};
 use crate::base::escape;
 use crate::base::units::human_size_3;
@@ -21,14 +22,16 @@ use crate::cli::deploy::cluster;
 use crate::cli::deploy::cluster::older_disk;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::select::load_stack;
+use crate::cli::deploy::select::{load_project, load_stack};
 use crate::cli::deploy::spec::key_of;
 use crate::cli::error::{CliError, plain};
 use crate::cli::export_stream::ExportStream;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::standby::explain_left_out;
 use crate::compose::project::Project;
+use crate::model::engine::project::ProjectState;
 use crate::model::engine::project_backup::{Manifest, SavedData};
+use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::swarm::Swarm;
 
 /// Says whether a signal has arrived.
@@ -47,81 +50,66 @@ impl<R: Read> Read for Interruptible<'_, R> {
     }
 }
 
+/// A project that may be saved, and what its backup contains.
+struct Plan {
+    project: Deployed,
+    /// The project with the services of all profiles.
+    whole_file: Project,
+    state: ProjectState,
+    /// The deployed services, and those that `down` has removed.
+    specs: Vec<ServiceSpec>,
+    /// The services of the file that are not deployed. The spec of a removed one has no mounts.
+    undeployed: Vec<ServiceSpec>,
+    content: Content,
+    /// The manifest without its archives.
+    manifest: Manifest,
+}
+
 pub(in crate::cli::commands::compose) fn run(
     args: &Args,
     files: &LoadOptions,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     require_local(ctx)?;
-    let files = &options::as_deployed(files, ctx)?;
-    let (file, stack) = load_stack(files)?;
-    let stored = project_files::collect(&file, files, &ctx.client);
-    let project = Deployed {
-        name: stack.name.clone(),
-        file: Some(file),
-        external_volumes: Vec::new(),
-        services: cluster::list(&ctx.client, "/services", &stack.name)?,
-        keys: Vec::new(),
-    };
-    let (name, file) = (&project.name, project.file.as_ref().ok_or(CliError::Reported)?);
-    let record = project.client(&ctx.client).supported()?;
-    // A refusal must not keep the services stopped.
-    stop::start_after_interruption(&project, &mut ctx.for_progress())?;
-    let mut state = record.state()?;
-    let removed = cluster::removed_services(&ctx.client, name)?;
-    let specs = project.services.iter().map(|it| &it.spec).filter(|it| !it.kind().is_one_off());
-    let specs =
-        Vec::from_iter(specs.chain(removed.iter().filter(|it| project.selects(key_of(it)))));
-    if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
-        return Err(plain(format!(
-            "project {name} has not been deployed from a folder: run 'skep compose up -d' first"
-        )));
-    }
-    project_files::check_folder(name, &stored, &state, "", ctx)?;
-    if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
-        return Err(plain(format!("no backup was written, because of {problem}")));
-    }
     let target = absolute(&args.folder)?;
-    let all_profiles = options::load_all_profiles(files);
-    let whole_file = all_profiles.as_ref().unwrap_or(file);
-    unclaimed::add(args, whole_file, &mut state, ctx)?;
-    let content = Content::new(args, name, &stored, &state, &target, ctx)?;
-    let mut manifest = Manifest {
-        project: name.clone(),
-        created: jiff::Timestamp::now().strftime("%FT%TZ").to_string(),
-        folder: stored.directory,
-        services: specs.iter().copied().map(saved_service).collect(),
-        is_folder_data: content.is_folder_data,
-        options: stored.options.clone(),
-        left_out: content.left_out.clone(),
-        cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
-        ..Manifest::default()
-    };
+    let plan = Plan::new(args, files, &target, ctx)?;
+    let Plan { project, whole_file, state, content, .. } = &plan;
+    let (name, options) = (&project.name, &plan.manifest.options);
     let (mut folder, previous) = BackupFolder::create(target.clone(), name)?;
-    let previous = previous.filter(|_| !args.replace);
-    let previous = previous.map(|manifest| Previous::new(manifest, &folder, file, &content));
-    let update = unfinished_update(&specs);
+    let earlier = previous.as_ref().map(|previous| {
+        EarlierFolder::find(previous, &folder, &whole_file.directory, content, state)
+    });
+    let mut earlier = earlier.unwrap_or_default();
+    let previous = previous.map(|manifest| Previous::new(manifest, &folder, whole_file, content));
+    let update = unfinished_update(&Vec::from_iter(&plan.specs));
+    let mut dropped = Vec::new();
     if let Some(previous) = &previous {
-        let mut problems = previous.missing_data(&project, whole_file, &content);
+        let mut problems = previous.missing_data(project, whole_file, content);
         problems.extend(update.iter().map(|problem| {
             format!("{problem} ('skep compose -p {name} update' lists the choices)")
         }));
-        previous.refuse(&problems, args, &target, &stored.options)?;
+        previous.refuse(&problems, args, &target, options)?;
+        dropped = previous.dropped_data(whole_file, content);
     }
-    let images = Images::select(&manifest.services, args.with_images, ctx)?;
-    folder.begin(content.bytes + images.bytes)?;
-    for warning in content.warnings.iter().chain(&update) {
-        ctx.print_error(&format!("WARNING: {warning}"))?;
+    if args.replace {
+        dropped.extend(earlier.drain(..).map(|earlier| earlier.dropped_warning()));
     }
+    let images = Images::select(&plan.manifest.services, args.with_images, ctx)?;
+    let earlier_bytes: u64 = earlier.iter().map(|earlier| earlier.bytes).sum();
+    folder.begin(content.bytes + images.bytes + earlier_bytes)?;
+    warn(content.warnings.iter().chain(&update), ctx)?;
+    warn(&plan.manifest.differences, ctx)?;
+    warn(&Vec::from_iter(earlier.iter().map(EarlierFolder::kept_warning)), ctx)?;
     explain_left_out(&mut content.left_out.iter(), "backup", ctx)?;
+    let mut manifest = plan.manifest.clone();
     let progress = &mut ctx.for_progress();
     let saved = signals::deferred(|is_interrupted| {
-        save_files(&content, &images, &mut folder, &mut manifest, is_interrupted, progress)?;
-        let mut save = |ctx: &mut Context| {
-            save_data(&content, file, &mut folder, &mut manifest, is_interrupted, ctx)
-        };
+        save_files(content, &images, &mut folder, &mut manifest, is_interrupted, progress)?;
+        earlier.iter().try_for_each(|earlier| earlier.keep(&mut folder, &mut manifest))?;
+        let mut save =
+            |ctx: &mut Context| save_data(&plan, &mut folder, &mut manifest, is_interrupted, ctx);
         if args.stop {
-            stop::while_stopped(&project, progress, &mut save)
+            stop::while_stopped(project, progress, &mut save)
         } else {
             save(progress).map(Ok)
         }
@@ -130,20 +118,88 @@ pub(in crate::cli::commands::compose) fn run(
         it.with_suffix("\nNo new backup was written, and a previous one is unchanged.")
     })?;
     if let Some(previous) = &previous {
-        let problems = previous.replaced_data(&manifest, &folder, &state);
-        previous.refuse(&problems, args, &target, &stored.options)?;
+        previous.keep_targets(&mut manifest);
+        let problems = previous.replaced_data(&manifest, &folder, content, state);
+        previous.refuse(&problems, args, &target, options)?;
     }
     let size = human_size_3(manifest.archives().map(|it| it.bytes).sum());
     folder.commit(manifest)?;
+    warn(&dropped, ctx)?;
     ctx.print_line(&format!("Saved project {name} in {} ({size})", target.display()))?;
     started
+}
+
+impl Plan {
+    /// `target` is the folder of the backup.
+    fn new(
+        args: &Args,
+        files: &LoadOptions,
+        target: &Path,
+        ctx: &mut Context,
+    ) -> Result<Self, CliError> {
+        let files = &options::as_deployed(files, ctx)?;
+        let (file, stack) = load_stack(files)?;
+        let stored = project_files::collect(&file, files, &ctx.client);
+        let whole_file =
+            options::load_all_profiles(files).map_or_else(|| load_project(files), Ok)?;
+        let name = &stack.name;
+        let project = Deployed {
+            name: name.clone(),
+            file: Some(file),
+            external_volumes: Vec::new(),
+            services: cluster::list(&ctx.client, "/services", name)?,
+            keys: Vec::new(),
+        };
+        let record = project.client(&ctx.client).supported()?;
+        // A refusal must not keep the services stopped.
+        stop::start_after_interruption(&project, &mut ctx.for_progress())?;
+        let mut state = record.state()?;
+        let mut specs = Vec::from_iter(project.services.iter().map(|it| it.spec.clone()));
+        specs.retain(|spec| !spec.kind().is_one_off());
+        let removed = cluster::removed_services(&ctx.client, name)?;
+        specs.extend(removed.into_iter().filter(|spec| project.selects(key_of(spec))));
+        if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
+            return Err(plain(format!(
+                "project {name} has not been deployed from a folder: run 'skep compose up -d' first"
+            )));
+        }
+        project_files::check_folder(name, &stored, &state, "", ctx)?;
+        if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
+            return Err(plain(format!("no backup was written, because of {problem}")));
+        }
+        let differences = differences::find(&project, files, &stored, &state, &ctx.client)?;
+        unclaimed::add(args, &whole_file, &mut state, ctx)?;
+        let content = Content::new(args, name, &stored, &state, target, ctx)?;
+        let manifest = Manifest {
+            project: name.clone(),
+            created: jiff::Timestamp::now().strftime("%FT%TZ").to_string(),
+            folder: stored.directory,
+            services: specs.iter().map(saved_service).collect(),
+            is_folder_data: content.is_folder_data,
+            options: stored.options,
+            left_out: content.left_out.clone(),
+            cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
+            differences,
+            ..Manifest::default()
+        };
+        let undeployed = stack.services.into_iter().map(|service| service.spec);
+        let undeployed = undeployed
+            .filter(|spec| project.services.iter().all(|service| service.spec.name != spec.name))
+            .collect();
+        Ok(Self { project, whole_file, state, specs, undeployed, content, manifest })
+    }
+}
+
+/// The number of a group that has no data yet.
+pub(super) fn next_group(manifest: &Manifest) -> u32 {
+    manifest.data.iter().map(|data| data.group + 1).max().unwrap_or(0)
 }
 
 fn announce(name: &str, ctx: &mut Context) -> Result<(), CliError> {
     ctx.print_line(&format!("Saving {}", escape::single_line(name)))
 }
 
-/// Saves the project's folder and the images.
+/// Saves the project's folder, its linked files and the images.
 fn save_files(
     content: &Content,
     images: &Images,
@@ -156,18 +212,29 @@ fn save_files(
         let source = ProgressBar::new("Saving", None).reader(Interruptible(source, is_interrupted));
         io::copy(&mut { source }, output).map(drop).map_err(|it| it.to_string())
     };
+    let add = |name: &str, backup: Result<Backup, ArchiveError>, folder: &mut BackupFolder| {
+        let mut backup = Some(backup.map_err(|it| plain(it.full_text()))?);
+        folder.add(name, &mut |output| {
+            let Some(mut backup) = backup.take() else { return Ok(()) };
+            copy(&mut backup, output)?;
+            copy(&mut &backup.trailer()[..], output)
+        })
+    };
     if !content.is_folder_data {
         let path = Path::new(&manifest.folder);
         announce(&manifest.folder, ctx)?;
         let skipped = content.skipped.iter().filter_map(|it| it.strip_prefix(path).ok());
         let skipped = skipped.map(|it| Path::new(".").join(it)).collect();
         let backup = Backup::new(File::open(path).map_err(failed(path))?, b".", skipped);
-        let mut backup = Some(backup.map_err(|it| plain(it.full_text()))?);
-        manifest.files = folder.add(&manifest.folder, &mut |output| {
-            let Some(mut backup) = backup.take() else { return Ok(()) };
-            copy(&mut backup, output)?;
-            copy(&mut &backup.trailer()[..], output)
-        })?;
+        manifest.files = add(&manifest.folder, backup, folder)?;
+    }
+    for name in &content.linked_files {
+        let path = Path::new(name);
+        let file_name = path.file_name().unwrap_or_default().as_encoded_bytes();
+        let backup = Backup::new(File::open(path).map_err(failed(path))?, file_name, Vec::new());
+        let archive = add(name, backup, folder)?;
+        let group = next_group(manifest);
+        manifest.data.push(SavedData { archive, group, is_linked_file: true, ..<_>::default() });
     }
     images.export(&mut |image, archive| {
         announce(image, ctx)?;
@@ -177,14 +244,15 @@ fn save_files(
 }
 
 fn save_data(
-    content: &Content,
-    file: &Project,
+    plan: &Plan,
     folder: &mut BackupFolder,
     manifest: &mut Manifest,
     is_interrupted: Interrupt<'_>,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    for (export, group) in content.exports.iter().zip(0..) {
+    let specs = Vec::from_iter(plan.specs.iter().chain(&plan.undeployed));
+    for export in &plan.content.exports {
+        let group = next_group(manifest);
         announce(&export.names.join(", "), ctx)?;
         let body =
             export.client.stream("GET", &data::export_path(&export.names), Payload::None)?.body;
@@ -204,8 +272,10 @@ fn save_data(
                 manifest.data.push(SavedData {
                     archive,
                     group,
-                    source: source_of(file, name),
+                    source: source_of(&plan.whole_file, name),
                     node: export.node.clone(),
+                    targets: targets_of(&specs, name),
+                    ..SavedData::default()
                 });
             }
         }

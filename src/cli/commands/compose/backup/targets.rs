@@ -75,6 +75,7 @@ impl<'a> Targets<'a> {
             .manifest
             .data
             .iter()
+            .filter(|saved| !staged.has_linked_file(saved))
             .map(|saved| (saved, self.name_of(saved, original.as_ref(), staged)));
         let named = Vec::from_iter(named);
         let mut views = BTreeMap::new();

@@ -78,7 +78,9 @@ fn candidates(file: &Project, state: &ProjectState) -> Vec<String> {
     names.retain(|path| may_hold_data(path));
     names.extend(volume_names(file).map(str::to_owned));
     let claimed = state.groups.iter().flat_map(|group| &group.data);
-    let known = Vec::from_iter(claimed.chain(state.unclaimed.iter().map(|other| &other.name)));
+    let mut known = Vec::from_iter(claimed.chain(state.unclaimed.iter().map(|other| &other.name)));
+    // The backup leaves out a bind around the folder, so that one says nothing of the data in it.
+    known.retain(|other| file.directory.parent().is_none_or(|parent| !parent.starts_with(other)));
     names.retain(|name| !known.iter().any(|other| overlaps(other, name)));
     names
 }

@@ -92,9 +92,11 @@ impl Volumes {
         }
         let mut user = if mode == ImportMode::Update { None } else { tasks.mounting(name)? };
         for other in self.current_claims().keys().filter(|it| *it != name) {
-            let is_around = mode != ImportMode::Update && Path::new(name).starts_with(other);
-            if is_around || Path::new(other).starts_with(name) {
+            if Path::new(other).starts_with(name) {
                 user = user.or(tasks.running_with(other)?);
+            } else if mode != ImportMode::Update && Path::new(name).starts_with(other) {
+                // A task that mounts only another path below that claim is no user.
+                user = user.or(tasks.reaching(name)?);
             }
         }
         user.map_or(Ok(()), |task| {

@@ -52,6 +52,9 @@ pub(in crate::host::runtime) trait Tasks {
     /// A task whose container mounts this bind source or a path inside it, even read-only.
     fn mounting(&self, path: &str) -> Result<Option<TaskId>, RuntimeError>;
 
+    /// A task whose container can write to this bind source, also through a directory above it.
+    fn reaching(&self, path: &str) -> Result<Option<TaskId>, RuntimeError>;
+
     /// A task whose container has not exited, and mounts the volume or can write to the bind source.
     fn running_with(&self, volume: &str) -> Result<Option<TaskId>, RuntimeError>;
 }

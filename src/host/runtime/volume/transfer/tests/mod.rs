@@ -39,6 +39,10 @@ impl Tasks for Node {
         self.running_with(path)
     }
 
+    fn reaching(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
+        self.running_with(path)
+    }
+
     fn running_with(&self, _volume: &str) -> Result<Option<TaskId>, RuntimeError> {
         Ok(self.is_running.then_some(OLD_TASK))
     }

@@ -1,0 +1,123 @@
+//! Finds how the project that a restore would start differs from the deployed one.
+//!
+//! The folder may have edits that were never deployed, and no file has the variables that `up` took
+//! from its shell. No sentence has the value of a variable, because that may be a password.
+
+use super::previous::{is_mounted, label};
+use crate::base::collections::{BTreeMap, BTreeSet};
+use crate::cli::client::Client;
+use crate::cli::deploy::apply::project_files;
+use crate::cli::deploy::deployed::Deployed;
+use crate::cli::deploy::load::{LoadOptions, load_silently};
+use crate::cli::deploy::spec::{is_unnamed, key_of, mounts};
+use crate::cli::error::{CliError, ignore_not_found};
+use crate::compose::project::Project;
+use crate::compose::stack::{Defaults, Stack};
+use crate::compose::translate::translate;
+use crate::model::engine::project::{ProjectFiles, ProjectState};
+use crate::model::engine::service::ServiceSpec;
+
+/// Returns one sentence for each difference. `files` are those that the backup saves.
+pub(super) fn find(
+    project: &Deployed,
+    options: &LoadOptions,
+    files: &ProjectFiles,
+    state: &ProjectState,
+    client: &Client,
+) -> Result<Vec<String>, CliError> {
+    let mut differences = edited_files(&project.name, files, client)?;
+    let Some((file, stack)) = load_without_shell(&project.name, options) else {
+        differences.push("the saved files need variables of the shell, which no backup has".into());
+        return Ok(differences);
+    };
+    let deployed = Vec::from_iter(
+        project.services.iter().map(|it| &it.spec).filter(|spec| !spec.kind().is_one_off()),
+    );
+    for saved in stack.services.iter().map(|service| &service.spec) {
+        if let Some(deployed) = deployed.iter().find(|spec| spec.name == saved.name) {
+            differences.extend(changed_mounts(deployed, saved));
+            differences.extend(changed_variables(deployed, saved));
+        }
+    }
+    // The claims are all that is left of the mounts of a project that is down.
+    if deployed.is_empty() {
+        let data = state.groups.iter().flat_map(|group| &group.data);
+        differences.extend(data.filter(|name| !is_mounted(name, project, &file)).map(|name| {
+            format!("the project has used {}, but the saved files do not mount it", label(name))
+        }));
+    }
+    Ok(differences)
+}
+
+fn edited_files(
+    project: &str,
+    files: &ProjectFiles,
+    client: &Client,
+) -> Result<Vec<String>, CliError> {
+    // The managers keep no files of a large project, and none after `down --volumes`.
+    let deployed = match client.get::<ProjectFiles>(&project_files::path(project)) {
+        Ok(deployed) => deployed.files,
+        error => ignore_not_found(error).map(|()| Vec::new())?,
+    };
+    let edited = files
+        .files
+        .iter()
+        .filter(|file| deployed.iter().any(|old| old.path == file.path && old.data != file.data));
+    Ok(edited.map(|file| format!("{} has an edit that was not deployed", file.path)).collect())
+}
+
+fn load_without_shell(project: &str, options: &LoadOptions) -> Option<(Project, Stack)> {
+    let options = LoadOptions {
+        name: Some(project.to_owned()),
+        skip_shell_variables: true,
+        host: <_>::default(),
+        ..options.clone()
+    };
+    let (file, diagnostics) = load_silently(&options).ok()?;
+    let file = file.filter(|_| diagnostics.errors.is_empty())?;
+    let (stack, diagnostics) = translate(&file, &*options.host, Defaults::Compose);
+    diagnostics.errors.is_empty().then_some((file, stack))
+}
+
+/// The sources that the file names, by their targets.
+fn sources(spec: &ServiceSpec) -> BTreeMap<&str, &str> {
+    let named =
+        mounts(spec).iter().filter(|it| !it.source.is_empty() && !is_unnamed(it, &spec.name));
+    named.map(|mount| (mount.target.as_str(), mount.source.as_str())).collect()
+}
+
+fn changed_mounts(deployed: &ServiceSpec, saved: &ServiceSpec) -> Vec<String> {
+    let saved_sources = sources(saved);
+    let mut differences = Vec::new();
+    for mount in mounts(deployed).iter().filter(|mount| !mount.source.is_empty()) {
+        let replacement = match saved_sources.get(mount.target.as_str()) {
+            Some(source) if *source == mount.source => continue,
+            Some(source) => label(source),
+            None if is_unnamed(mount, &deployed.name) => continue,
+            None => "nothing".to_owned(),
+        };
+        differences.push(format!(
+            "service {} was deployed with {} at {}, but the saved files mount {replacement} there",
+            key_of(deployed),
+            label(&mount.source),
+            mount.target
+        ));
+    }
+    differences
+}
+
+fn variables(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+    spec.task_template.container_spec.iter().flat_map(|container| &container.env)
+}
+
+fn changed_variables(deployed: &ServiceSpec, saved: &ServiceSpec) -> Option<String> {
+    let changed = variables(deployed).filter(|old| variables(saved).all(|new| new != *old));
+    let names = BTreeSet::from_iter(changed.filter_map(|variable| variable.split('=').next()));
+    let names = Vec::from_iter(names).join(", ");
+    (!names.is_empty()).then(|| {
+        format!(
+            "service {} was deployed with values of {names} that the saved files do not have",
+            key_of(deployed)
+        )
+    })
+}

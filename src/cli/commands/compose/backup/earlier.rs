@@ -1,0 +1,146 @@
+//! Keeps the previous backup's archive of the folder if a new folder lacks some of its files.
+//!
+//! After a takeover, `compose checkout` writes only the files that `up` reads. The sources and notes
+//! of the old folder are then only in the previous backup.
+//!
+//! A folder is *new* if none of its files has the modification time that the archive shows. Mounted
+//! data does not count, because standbys copy its times. In any other folder, the user has deleted
+//! the missing files.
+//!
+//! A restore unpacks a kept archive into a subdirectory, so that no outdated override or `.env` file
+//! changes the project.
+
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::content::Content;
+use super::folder::BackupFolder;
+use crate::archive::{copy_backup, for_each_file};
+use crate::cli::error::CliError;
+use crate::model::engine::project::ProjectState;
+use crate::model::engine::project_backup::{Archive, Manifest, SavedData};
+
+/// An archive of the folder that the new backup takes over from the previous one.
+pub(super) struct EarlierFolder {
+    /// Where a restore unpacks it, such as `./folder-20270103T033000Z`.
+    source: String,
+    path: PathBuf,
+    pub bytes: u64,
+    /// Its files that the project's folder lacks.
+    missing: Missing,
+}
+
+#[derive(Default)]
+struct Missing {
+    count: u64,
+    first: PathBuf,
+    /// Another file has the time that the archive shows.
+    is_same_folder: bool,
+}
+
+impl EarlierFolder {
+    /// Call this before `backup` begins the new backup. `folder` is the project's.
+    pub(super) fn find(
+        previous: &Manifest,
+        backup: &BackupFolder,
+        folder: &Path,
+        content: &Content,
+        state: &ProjectState,
+    ) -> Vec<Self> {
+        let data = state.groups.iter().flat_map(|group| &group.data).map(PathBuf::from);
+        let mut ignored = Vec::from_iter(data.filter(|path| !folder.starts_with(path)));
+        ignored.extend(content.skipped.iter().cloned());
+        let inspect = |archive: &Archive, source: String| {
+            let path = backup.path_of(archive);
+            let missing = find_missing(&path, folder, &source, &ignored)?;
+            (missing.count > 0).then_some(Self { source, path, bytes: archive.bytes, missing })
+        };
+        let kept = previous.data.iter().filter(|saved| saved.is_earlier_folder);
+        let mut found =
+            Vec::from_iter(kept.filter_map(|saved| inspect(&saved.archive, saved.source.clone())));
+        if !(previous.is_folder_data && content.is_folder_data) {
+            let time = previous.created.replace(|it: char| !it.is_ascii_alphanumeric(), "");
+            let last = inspect(&previous.files, format!("./folder-{time}"));
+            found.extend(last.filter(|earlier| !earlier.missing.is_same_folder));
+        }
+        // A damaged archive would make every later backup unusable.
+        found.retain(|earlier| {
+            File::open(&earlier.path)
+                .is_ok_and(|file| copy_backup(&mut BufReader::new(file), &mut io::sink()).is_ok())
+        });
+        found
+    }
+
+    fn describe_missing(&self) -> String {
+        let Missing { count, first, .. } = &self.missing;
+        format!("{count} in all, such as {}", first.display())
+    }
+
+    /// The warning of a backup with `--replace`.
+    pub(super) fn dropped_warning(&self) -> String {
+        format!(
+            "the backup drops the files of an earlier folder that this one lacks: {}",
+            self.describe_missing()
+        )
+    }
+
+    pub(super) fn kept_warning(&self) -> String {
+        format!(
+            "this folder lacks files of an earlier one: {}. The backup keeps them, and a restore \
+             puts them in {}. To end this warning, copy them here, or drop them with --replace",
+            self.describe_missing(),
+            self.source
+        )
+    }
+
+    /// Copies the archive into the new backup.
+    pub(super) fn keep(
+        &self,
+        backup: &mut BackupFolder,
+        manifest: &mut Manifest,
+    ) -> Result<(), CliError> {
+        let name = format!("{}{}", manifest.folder, self.source.trim_start_matches('.'));
+        let archive = backup.add(&name, &mut |output| {
+            let copied = File::open(&self.path).and_then(|mut file| io::copy(&mut file, output));
+            copied.map(drop).map_err(|error| error.to_string())
+        })?;
+        manifest.data.push(SavedData {
+            archive,
+            group: super::save::next_group(manifest),
+            source: self.source.clone(),
+            is_earlier_folder: true,
+            ..SavedData::default()
+        });
+        Ok(())
+    }
+}
+
+/// Returns nothing for an archive that cannot be read. A restore may have put its files in `source`.
+fn find_missing(
+    archive: &Path,
+    folder: &Path,
+    source: &str,
+    ignored: &[PathBuf],
+) -> Option<Missing> {
+    let mut missing = Missing::default();
+    let restored = folder.join(source);
+    let listed = for_each_file(File::open(archive).ok()?, &mut |inner, entry| {
+        let path = folder.join(inner);
+        if ignored.iter().any(|outer| path.starts_with(outer)) {
+            return;
+        }
+        if let Ok(found) = path.symlink_metadata() {
+            let (seconds, nanoseconds) = entry.mtime;
+            missing.is_same_folder |=
+                found.mtime() == seconds && found.mtime_nsec() == i64::from(nanoseconds);
+        } else if restored.join(inner).symlink_metadata().is_err() {
+            if missing.count == 0 {
+                missing.first = inner.to_owned();
+            }
+            missing.count += 1;
+        }
+    });
+    listed.ok().map(|()| missing)
+}
