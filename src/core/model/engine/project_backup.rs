@@ -56,6 +56,9 @@ engine! {
             left_out: Vec<LeftOut>,
             /// Of the cluster that ran the project. Release 0.9.0 wrote none.
             cluster_id: String = "ClusterID",
+            /// The node and the inode of the folder, which a copy of it does not share. Release 0.9.0
+            /// wrote none.
+            folder_id: String = "FolderID",
             /// How the saved files differ from what was deployed. A restore prints these sentences.
             differences: Vec<String>,
         }
@@ -208,6 +211,21 @@ mod tests {
             Manifest::decode(GOLDEN.as_bytes()).map(|it| it.encode()),
             Ok(sample().encode())
         );
+    }
+
+    #[test]
+    fn the_fields_that_follow_release_0_9_have_a_golden_text() {
+        let mut manifest = Manifest {
+            cluster_id: "cluster".into(),
+            folder_id: "node:12".into(),
+            differences: vec!["an edit".into()],
+            ..sample()
+        };
+        manifest.data[0].targets = vec!["/data".into()];
+        manifest.data[0].is_linked_file = true;
+        manifest.data[0].is_earlier_folder = true;
+        expect_test::expect_file!["../../../../tests/data/wire/project-backup-level-13.json"]
+            .assert_eq(&manifest.encode());
     }
 
     #[test]

@@ -87,6 +87,7 @@ services:
 fn backups_after_a_takeover_keep_the_files_that_checkout_does_not_write() {
     let mut site = Site::with_all_kinds(2);
     site.put(PI1, "~/app/scripts/notes.txt", "mine");
+    site.put(PI1, "~/app/license.txt", "on both nodes");
     site.put(PI1, "~/app/draft.txt", "deleted on purpose");
     site.promote_second();
     site.run("compose standby add --interval 1s");
@@ -99,6 +100,9 @@ fn backups_after_a_takeover_keep_the_files_that_checkout_does_not_write() {
     site.lose(PI1);
     site.run("takeover --force");
     site.run("compose checkout --force app");
+    // An old copy of the folder would have such a file, with its original time.
+    let [original, old_copy] = [PI1, PI2].map(|n| site.path(n, "~/app/license.txt"));
+    run_checked(Command::new("cp").arg("-a").args([original, old_copy]));
     super::KINDS.iter().for_each(|kind| site.wait_on(kind.service, PI2));
     for _night in 0..2 {
         assert_has(&site.run(BACKUP).err, &["1 in all, such as scripts/notes.txt"]);

@@ -3,9 +3,9 @@
 //! After a takeover, `compose checkout` writes only the files that `up` reads. The sources and notes
 //! of the old folder are then only in the previous backup.
 //!
-//! A folder is *new* if none of its files has the modification time that the archive shows. Mounted
-//! data does not count, because standbys copy its times. In any other folder, the user has deleted
-//! the missing files.
+//! A folder is *new* if it is on another node or has another inode, or if none of its files has the
+//! modification time that the archive shows. Mounted data does not count, because standbys copy its
+//! times. In any other folder, the user has deleted the missing files.
 //!
 //! A restore unpacks a kept archive into a subdirectory, so that no outdated override or `.env` file
 //! changes the project.
@@ -16,8 +16,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::content::Content;
+use super::failed;
 use super::folder::BackupFolder;
 use crate::archive::{copy_backup, for_each_file};
+use crate::cli::client::Client;
 use crate::cli::error::CliError;
 use crate::model::engine::project::ProjectState;
 use crate::model::engine::project_backup::{Archive, Manifest, SavedData};
@@ -44,6 +46,7 @@ impl EarlierFolder {
     /// Call this before `backup` begins the new backup. `folder` is the project's.
     pub(super) fn find(
         previous: &Manifest,
+        new: &Manifest,
         backup: &BackupFolder,
         folder: &Path,
         content: &Content,
@@ -63,7 +66,8 @@ impl EarlierFolder {
         if !(previous.is_folder_data && content.is_folder_data) {
             let time = previous.created.replace(|it: char| !it.is_ascii_alphanumeric(), "");
             let last = inspect(&previous.files, format!("./folder-{time}"));
-            found.extend(last.filter(|earlier| !earlier.missing.is_same_folder));
+            let is_copy = !previous.folder_id.is_empty() && previous.folder_id != new.folder_id;
+            found.extend(last.filter(|earlier| is_copy || !earlier.missing.is_same_folder));
         }
         // A damaged archive would make every later backup unusable.
         found.retain(|earlier| {
@@ -115,6 +119,12 @@ impl EarlierFolder {
         });
         Ok(())
     }
+}
+
+/// The value of [`Manifest::folder_id`] for a folder on this node.
+pub(super) fn folder_id(folder: &Path, client: &Client) -> Result<String, CliError> {
+    let inode = folder.metadata().map_err(failed(folder))?.ino();
+    Ok(format!("{}:{inode}", client.brief_info()?.swarm.node_id))
 }
 
 /// Returns nothing for an archive that cannot be read. A restore may have put its files in `source`.

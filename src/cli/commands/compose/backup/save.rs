@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use super::content::{Content, saved_service, source_of, targets_of};
-use super::earlier::EarlierFolder;
+use super::earlier::{self, EarlierFolder};
 use super::folder::{BackupFolder, absolute};
 use super::images::Images;
 use super::previous::{Previous, unfinished_update};
@@ -77,7 +77,14 @@ pub(in crate::cli::commands::compose) fn run(
     let (name, options) = (&project.name, &plan.manifest.options);
     let (mut folder, previous) = BackupFolder::create(target.clone(), name)?;
     let earlier = previous.as_ref().map(|previous| {
-        EarlierFolder::find(previous, &folder, &whole_file.directory, content, state)
+        EarlierFolder::find(
+            previous,
+            &plan.manifest,
+            &folder,
+            &whole_file.directory,
+            content,
+            state,
+        )
     });
     let mut earlier = earlier.unwrap_or_default();
     let previous = previous.map(|manifest| Previous::new(manifest, &folder, whole_file, content));
@@ -172,6 +179,7 @@ impl Plan {
         let content = Content::new(args, name, &stored, &state, target, ctx)?;
         let manifest = Manifest {
             project: name.clone(),
+            folder_id: earlier::folder_id(&whole_file.directory, &ctx.client)?,
             created: jiff::Timestamp::now().strftime("%FT%TZ").to_string(),
             folder: stored.directory,
             services: specs.iter().map(saved_service).collect(),
