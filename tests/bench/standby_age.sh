@@ -6,7 +6,7 @@
 #   stalls       pgbench, while the card stalls for 1 to 3 s at a time
 #   crawl        pgbench, while the card writes 100 kB a second
 #   files        a busy file beside 50,000 small ones
-#   scan         a busy file of 1 GB, without the write hint, on a board with enough memory to cache it
+#   scan         a busy file of 1 GB, without the write hint, on a board with a fast disk and 2 GB
 #   slow-scan    the same with a fifth of a core
 #   sync         a busy file, and once a synchronous write of 8 s that a round has to wait for
 #   comparison   a busy file, while both nodes compare QUIET_MB (10,000) megabytes of quiet files
@@ -81,7 +81,8 @@ prepare_data() {
 }
 
 start_accident() {
-  card_profile a1 1 2
+  # A pause could not read the large file from a card.
+  [[ $scenario = *scan ]] || card_profile a1 1 2
   case $scenario in
   stalls) card_profile stalling 1 ;;
   crawl) card_profile crawling 1 ;;
