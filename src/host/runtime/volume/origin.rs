@@ -17,7 +17,10 @@ impl Volumes {
     ) {
         for name in volumes.iter().filter(|name| !has_options(&self.root.join(name))) {
             let path = self.data_dir(name);
-            log_err_chain!(warn, renew_if_empty(&path).context("set the origin of", &path));
+            // The list also has the image's volumes whose place another mount has taken.
+            if path.exists() {
+                log_err_chain!(warn, renew_if_empty(&path).context("set the origin of", &path));
+            }
         }
         let writable = mounts.iter().filter(|mount| !mount.read_only).filter_map(Mount::host_path);
         for name in writable.filter(|name| claimed_binds.contains(name)) {
