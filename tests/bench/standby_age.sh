@@ -38,7 +38,6 @@ start_database() {
   wait_for PostgreSQL on_switch "$postgres/bin/pg_isready" -q "${connection[@]}"
   on_switch "$postgres/bin/pgbench" "${connection[@]}" -iq -s 3 2>/dev/null
   nsenter "--net=/run/netns/${swarm_ns}b" "$postgres/bin/pgbench" "${connection[@]}" -n -c 2 -R 50 -T 86400 &>/dev/null &
-  add_options=(--exclude "$shared")
 }
 
 # The task overwrites a block five times a second. Once /sync exists, it writes 80 MB in one call,
@@ -100,11 +99,10 @@ is_measuring() {
   fi
 }
 
-add_options=()
 CARD_SIZE=$((quiet_megabytes + 3000))M CARD=fast start_boards $topology
 data=$swarm_dir/1/data/volumes/data/_data
 prepare_data
-on 1 volume standby add --detach "${add_options[@]}" data >/dev/null 2>&1
+on 1 volume standby add --detach data >/dev/null
 wait_for_copy
 wait_for_copy
 read_before=$(card_read_bytes 2) start=$SECONDS first=$(field Number) age=0 pause=0 not_current=0 has_synced=
