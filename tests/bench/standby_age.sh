@@ -32,12 +32,12 @@ scenario=$1 topology=one-worker figures=/dev/null quiet_megabytes=${QUIET_MB:-10
 print_cluster() { on 1 volume standby ls; }
 
 start_database() {
-  local connection=(-h 10.9.1.1 -U postgres)
+  export PGHOST=10.9.1.1 PGUSER=postgres PGDATABASE=postgres
   create_service_on 1 db -p 5432:5432 --mount "src=data,dst=$pgdata" \
     --mount "type=bind,src=$shared,dst=/shared" postgres:local sh /server
-  wait_for PostgreSQL on_switch "$postgres/bin/pg_isready" -q "${connection[@]}"
-  on_switch "$postgres/bin/pgbench" "${connection[@]}" -iq -s 3 2>/dev/null
-  nsenter "--net=/run/netns/${swarm_ns}b" "$postgres/bin/pgbench" "${connection[@]}" -n -c 2 -R 50 -T 86400 &>/dev/null &
+  wait_for PostgreSQL on_switch "$postgres/bin/pg_isready" -q
+  on_switch "$postgres/bin/pgbench" -iq -s 3
+  nsenter "--net=/run/netns/${swarm_ns}b" "$postgres/bin/pgbench" -n -c 2 -R 50 -T 86400 &>/dev/null &
 }
 
 # The task overwrites a block five times a second. Once /sync exists, it writes 80 MB in one call,
@@ -46,7 +46,7 @@ start_file_writer() {
   # shellcheck disable=SC2016 # The task's shell expands it.
   create_service_on 1 writer --mount src=data,dst=/data web:local sh -c 'while sleep 0.2; do
     busybox dd if=/dev/urandom of=/data/busy bs=4k count=1 seek=$((RANDOM % 100)) conv=notrunc status=none
-    [ ! -e /sync ] || { busybox rm /sync; busybox dd if=/dev/zero of=/large bs=80M count=1 oflag=direct; }
+    [ ! -e /sync ] || { busybox rm /sync; busybox dd if=/dev/zero of=/large bs=80M count=1 oflag=direct & }
   done'
 }
 
