@@ -33,7 +33,8 @@ impl World {
         for path in paths {
             trace!(self.now, "{machine} sets {path} aside");
             assert!(
-                !self.has_only_current_copy(node, &path),
+                !self.has_only_current_copy(node, &path)
+                    || self.is_unaware_of_choice(machine, &path),
                 "invariant_current_data_is_not_set_aside: {path} on {machine}"
             );
             self.machines[machine].runtime.volumes.discard(&path);

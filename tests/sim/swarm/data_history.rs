@@ -28,7 +28,7 @@ use skep::logic::manager::io::Command;
 use skep::logic::restore::hold_reason;
 use skep::logic::store::{ApplyResult, Store};
 use skep::model::volume::ClaimCommand;
-use skep::model::volume_copy::Stamp;
+use skep::model::volume_copy::{Claims, Stamp};
 use skep::model::volume_move::VolumeMove;
 
 use super::World;
@@ -65,6 +65,8 @@ struct VolumeHistory {
     lost: Option<Current>,
     /// The user has chosen a claimed copy since the store went back.
     is_chosen: bool,
+    /// The node whose copy the user has chosen, with its incarnation, until it receives the claim.
+    unaware_daemon: Option<(NodeId, u64)>,
     exemptions: BTreeMap<NodeId, Exemption>,
     /// When a release was last committed.
     released_at: Time,
@@ -221,6 +223,24 @@ impl World {
             && self.machines.iter().map(|it| it.id).filter(is_current).eq([node])
     }
 
+    /// Whether the user has chosen the host's copy, and the leader's earlier order to set it aside
+    /// is still the last that this daemon has received. Tasks then wait, as for any missing path.
+    pub(super) fn is_unaware_of_choice(&self, machine: usize, name: &str) -> bool {
+        let host = &self.machines[machine];
+        self.data_history.volumes[name].unaware_daemon == Some((host.id, host.incarnation))
+            && !self.reference.store.volume(name).superseded.contains(&host.id)
+    }
+
+    /// Records that a host has learned of the choices of its copies.
+    pub(super) fn record_claims(&mut self, machine: usize, claims: &Claims) {
+        let node = self.machines[machine].id;
+        for (name, history) in &mut self.data_history.volumes {
+            if claims.get(name).is_some_and(|it| it.superseded_by.is_none()) {
+                history.unaware_daemon.take_if(|(chosen, _)| *chosen == node);
+            }
+        }
+    }
+
     /// Whether a stale store may still be using an older copy of the volume.
     pub(super) fn awaits_merge(&self, name: &str) -> bool {
         let history = self.data_history.volumes.get(name);
@@ -315,6 +335,8 @@ impl World {
         for (name, chosen) in new.map(|(_, it)| it.clone()).collect::<Vec<_>>() {
             self.count(if chosen.is_some() { "releases with a choice" } else { "releases" });
             self.set_current(&name, chosen);
+            let host = self.machines.iter().find(|it| Some(it.id) == chosen);
+            self.history_of(&name).unaware_daemon = host.map(|it| (it.id, it.incarnation));
             let is_chosen =
                 chosen.is_some_and(|node| self.reference.store.volume(&name).is_claimed_on(node));
             self.history_of(&name).is_chosen =

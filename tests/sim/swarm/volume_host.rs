@@ -22,6 +22,7 @@ impl World {
     /// Applies the claims to every later action, and persists them in the background.
     pub(super) fn set_claims(&mut self, machine: usize, claims: Claims) {
         trace!(self.now, "{machine} has the claims {claims:?}");
+        self.record_claims(machine, &claims);
         if self.machines[machine].runtime.volumes.set_claims(claims) {
             self.schedule_on(machine, self.fsync, MachineEvent::PersistClaims);
         }

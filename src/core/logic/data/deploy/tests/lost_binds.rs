@@ -1,4 +1,4 @@
-//! A deploy tells a bind that the user has emptied or deleted from one that its node has lost.
+//! A deploy distinguishes a bind that the user has emptied or deleted from one that its node has lost.
 
 use super::fixture::{Outcome, deploy, node_name};
 
