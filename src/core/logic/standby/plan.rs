@@ -36,7 +36,10 @@ pub(crate) struct Plan {
     uncopied: Option<String>,
     /// A service with a task on the holder that may be running.
     pub(crate) running: Option<String>,
-    /// The same for a task without a lease, also if only its worker may still restart it.
+    /// The same, while the holder has no claims because no task has been seen to start. It would
+    /// not know of the standby after a reboot, and would start that task without a leader.
+    pub(crate) starting: Option<String>,
+    /// The same as [`Self::running`] for a task without a lease, also if only its worker may still restart it.
     pub(crate) unfenced: Option<String>,
     /// How long after the holder's last contact each of its tasks with a lease is dead.
     pub(crate) dead_after: Span,
@@ -97,6 +100,7 @@ impl Plan {
             catalog.record(name).is_claimed_on(holder)
                 && !record.copied.data.iter().any(|it| contains(it, name))
         };
+        let has_claims = data.iter().any(|it| catalog.record(it).copies.contains_key(&holder));
         let busy = conflict(catalog, record, holder);
         let source = busy.clone().or_else(|| check_source(catalog, record, holder, &group).err());
         Self {
@@ -115,6 +119,7 @@ impl Plan {
             promotion_problem: busy.or_else(|| check_target(catalog, record.node, &group).err()),
             uncopied: group.names.iter().find(is_uncopied).cloned(),
             running: service_with(&users, &may_run),
+            starting: service_with(&users, &may_run).filter(|_| !has_claims),
             unfenced: service_with(&users, &is_unfenced),
             dead_after: held.fold(LEASE + LEASE_MARGIN, Span::max),
             leases: new_leases(store, record, &services),

@@ -76,14 +76,14 @@ impl Swarm {
         seconds: u64,
         refused: Option<&Action>,
     ) {
-        self.coordinate_with(coordinator, seconds, refused, Summary::default());
+        self.coordinate_with(coordinator, seconds, &|it| Some(it) == refused, Summary::default());
     }
 
-    fn coordinate_with(
+    pub(super) fn coordinate_with(
         &mut self,
         coordinator: &mut Coordinator,
         seconds: u64,
-        refused: Option<&Action>,
+        is_refused: &dyn Fn(&Action) -> bool,
         summary: Summary,
     ) {
         for _ in 0..seconds {
@@ -96,7 +96,7 @@ impl Swarm {
                         self.execute(Command::Standby(command)).unwrap();
                         Input::Reply { id, result: Ok(()) }
                     }
-                    Output::Start(it) if Some(&it.action) == refused => Input::Finished {
+                    Output::Start(it) if is_refused(&it.action) => Input::Finished {
                         id: it.id,
                         result: Err(Failure::Refused(
                             it.holder,
@@ -330,7 +330,7 @@ fn a_round_starts_every_minute_whatever_the_pause_and_long_pauses_are_reported()
         let (mut swarm, mut coordinator) = (Swarm::with_standby(None), Coordinator::default());
         let summary = Summary { pause: Span::from_millis(pause), ..Summary::default() };
         for minute in 1..=10 {
-            swarm.coordinate_with(&mut coordinator, 60, None, summary);
+            swarm.coordinate_with(&mut coordinator, 60, &|_| false, summary);
             let status = coordinator.status(swarm.0.wall().mono).remove(0);
             assert_eq!(status.rounds, minute, "{pause}");
             assert_eq!(status.pause_percent, reported.filter(|_| minute > 3), "{pause}");
@@ -344,7 +344,7 @@ fn a_round_starts_every_minute_whatever_the_pause_and_long_pauses_are_reported()
 fn with_default_settings_a_copy_is_behind_after_90_seconds_whatever_the_last_pause() {
     let (mut swarm, mut coordinator) = (Swarm::with_standby(None), Coordinator::default());
     let summary = Summary { pause: Span::from_secs(8), ..Summary::default() };
-    swarm.coordinate_with(&mut coordinator, 1, None, summary);
+    swarm.coordinate_with(&mut coordinator, 1, &|_| false, summary);
     // The next round starts, and does not end.
     for age in 1..=90 {
         assert_eq!(swarm.standby().copied.freshness, Freshness::Current, "{age}");

@@ -1,8 +1,9 @@
-//! Tests of the check of a standby's destinations, of rollbacks, and of removals that arrive late.
+//! Tests of the checks before a copy or a switchover, of rollbacks, and of removals that arrive late.
 
 use super::local_data::copy;
 use super::volume_moves::Swarm;
 use crate::base::id::{NodeId, RequestId};
+use crate::logic::fixture;
 use crate::logic::manager::io::Command;
 use crate::logic::manager::wire::{self, ForwardedCommand};
 use crate::logic::standby::Coordinator;
@@ -53,6 +54,42 @@ fn a_copy_is_current_only_while_its_destination_passes_the_check() {
     assert!(status.problem.starts_with("a promotion would fail: "), "{status:?}");
     swarm.coordinate(coordinator, 61, None);
     assert_eq!(swarm.standby().copied.freshness, Freshness::Current);
+}
+
+#[test]
+fn the_first_copy_waits_until_the_holder_can_store_that_it_has_a_standby() {
+    let (mut swarm, coordinator) =
+        (Swarm::at_level(DESTINATION_LEVEL, &[]), &mut Coordinator::default());
+    swarm.describe(1, vec![copy("data", 11, 0)], &[]);
+    let mut spec = fixture::spec("db", "image", 1);
+    spec.task.container.mounts.push(fixture::volume("data", &[]));
+    swarm.execute(Command::CreateService { spec: Box::new(spec.validate().unwrap()) }).unwrap();
+    swarm.add_standby("data", 2, None).unwrap();
+    swarm.coordinate(coordinator, 5, None);
+    let status = coordinator.status(swarm.0.wall().mono).remove(0);
+    assert_eq!(status.problem, "the first copy waits for service db to start");
+    assert_eq!((status.rounds, status.can_copy), (0, true));
+    swarm.run_workers();
+    swarm.coordinate(coordinator, 5, None);
+    assert!(swarm.catalog().claims_by_node()[&NodeId::new(1)]["data"].has_standby);
+    assert_eq!(swarm.standby().copied.freshness, Freshness::Current);
+}
+
+#[test]
+fn a_switchover_stops_no_service_if_the_holder_has_lost_its_disk() {
+    for (has_disk, has_stopped) in [(true, true), (false, false)] {
+        let (mut swarm, coordinator) = (new_standby(), &mut Coordinator::default());
+        swarm.coordinate(coordinator, 3, None);
+        let task = swarm.0.task("db.1").id;
+        swarm.begin(Goal::Switchover).unwrap();
+        let is_refused = |action: &Action| match action {
+            Action::OnHolder(NodeAction::CheckDisk) => !has_disk,
+            action => matches!(action, Action::Round(_)),
+        };
+        swarm.coordinate_with(coordinator, 2, &is_refused, <_>::default());
+        assert_eq!(swarm.0.manager.store().task(task).unwrap().should_run(), !has_stopped);
+        assert_eq!(swarm.standby().error.is_empty(), has_disk);
+    }
 }
 
 #[test]

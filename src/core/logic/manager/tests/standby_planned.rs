@@ -119,6 +119,9 @@ fn only_a_difference_or_a_full_standby_ends_a_switchover_before_its_last_round()
         leader.swarm.0.manager.config.feature_level = ERROR_KIND_LEVEL;
         leader.swarm.execute(Command::FinalizeUpgrade(ERROR_KIND_LEVEL)).unwrap();
         leader.end(Some(Failure::Refused(NodeId::new(node), kind, text.to_owned())));
+        if !aborts {
+            assert_eq!(leader.finish(None), Action::OnHolder(NodeAction::CheckDisk));
+        }
         let record = leader.swarm.standby();
         let phase = if aborts { Phase::Copying } else { Phase::Stopping(Goal::Switchover) };
         assert_eq!((record.phase, record.error_kind), (phase, aborts.then_some(kind)), "{kind:?}");

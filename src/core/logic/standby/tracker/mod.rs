@@ -229,8 +229,10 @@ impl Tracker {
     /// The job of `Copying`.
     fn copy_job(&mut self, cx: &mut Context<'_>) -> Vec<Action> {
         let mut job = match self.waiting {
-            None => self.rounds.next_job(&self.record, &self.plan, cx),
-            Some(_) => Vec::new(),
+            None if self.awaited_service().is_none() => {
+                self.rounds.next_job(&self.record, &self.plan, cx)
+            }
+            _ => Vec::new(),
         };
         let is_suspect = !self.plan.is_reported && self.plan.promotion_problem.is_none();
         let settings = self.record.settings;
@@ -249,6 +251,12 @@ impl Tracker {
             job.push(check);
         }
         job
+    }
+
+    /// The service that has to start before the first copy is made.
+    fn awaited_service(&self) -> Option<&String> {
+        let is_first_copy = self.record.copied.freshness == Freshness::Incomplete;
+        self.plan.starting.as_ref().filter(|_| is_first_copy)
     }
 
     /// `None` if the standby's node runs a release without the check.
@@ -329,7 +337,8 @@ impl Tracker {
             }
             failure => failure.describe(cx.leader),
         });
-        match self.job.remove(0).action {
+        let operation = self.job.remove(0);
+        match operation.action {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
                 self.health.set_disk_error(now, result.clone().err());
             }
@@ -361,6 +370,11 @@ impl Tracker {
                     && is_refused
                     && !is_standby_full
                     && !kind.needs_choice();
+                // The services must not stop for a last round that cannot read their data either.
+                if is_postponed {
+                    let action = Action::OnHolder(NodeAction::CheckDisk);
+                    self.job.insert(0, Operation { action, ..operation });
+                }
                 if self.accepts_loss() || is_postponed {
                     result = Ok(Summary::default());
                 }
@@ -461,6 +475,10 @@ impl Tracker {
             problems.extend(self.plan.promotion_problem.clone().or(unusable).or(failover));
             problems.dedup();
             problems.extend(self.rounds.image_error());
+            let awaited = self.awaited_service();
+            problems.extend(
+                awaited.map(|it| format!("the first copy waits for service {it} to start")),
+            );
         }
         let last_round =
             self.rounds.last.as_ref().map(|it| (now.since(self.rounds.copied_at), it.1));
