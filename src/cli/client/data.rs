@@ -97,8 +97,14 @@ pub(crate) fn check_space(
 ) -> Result<Vec<DataStatus>, CliError> {
     let (mut statuses, mut totals) = (Vec::new(), BTreeMap::<u64, u64>::new());
     for (name, bytes) in needs {
-        let status: DataStatus =
-            node.get(&format!("/skep/data?name={}&size=true", encode(name)))?;
+        let status: DataStatus = node
+            .get(&format!("/skep/data?name={}&size=true", encode(name)))
+            .map_err(|error| match error {
+            CliError::Daemon { message, .. } => {
+                plain(format!("{host} cannot take {name}: {message}"))
+            }
+            error => error,
+        })?;
         if let Some(FreeSpace { device, bytes: free }) = status.free_space {
             let total = totals.entry(device).or_default();
             *total = total.saturating_add(*bytes);
