@@ -53,6 +53,10 @@ const PASSES_MAX: usize = 8;
 /// A pass that takes longer is repeated only while the passes get quicker.
 const SLOW_PASS: Duration = Duration::from_secs(2);
 
+/// After this time, a round no longer repeats small passes to shorten a pause that fits its limit
+/// easily. On a slow disk each pass waits for the dirty pages, while the copy gets older.
+const SLOW_ROUND: Duration = Duration::from_secs(10);
+
 /// By how much an estimate may exceed the limit of a pause. Paused writers leave the processor and
 /// the disk to the pass.
 const ESTIMATE_TOLERANCE: Duration = Duration::from_millis(250);
@@ -129,6 +133,10 @@ impl Source<'_> {
             let is_small = pass.has_new_content && is_quick && pass.sent_bytes < SMALL_PASS_BYTES;
             let estimate = pass.pause_estimate;
             if estimate <= goal / 2 && (is_small || pass.sent_bytes >= sent_before / 2) {
+                break;
+            }
+            let is_late = number > 1 && start.elapsed() > SLOW_ROUND;
+            if is_late && pass.sent_bytes < SMALL_PASS_BYTES && estimate <= limit / 2 {
                 break;
             }
             let is_steady = estimate > estimate_before / 4 * 3;

@@ -130,7 +130,8 @@ struct Scanner<'a> {
     tree: &'a Tree,
     index: &'a Index,
     hints: &'a mut Hints,
-    /// Time that a pause would not have taken: for the sink, and for files that now have a stamp.
+    /// Time that a pause would not have taken: for the sink, for writing dirty pages, and for files
+    /// that now have a stamp.
     avoidable_time: Duration,
     sink: &'a mut dyn Sink,
     deadline: Option<Instant>,
@@ -295,7 +296,9 @@ impl Scanner<'_> {
                 return Ok(());
             }
             if stamp.is_some() {
+                let start = Instant::now();
                 stamp::write_back(&content.file, true)?;
+                self.avoidable_time += start.elapsed();
             }
             if let Some(stamp) = stamp
                 && is_listed
