@@ -119,7 +119,7 @@ pub(super) fn insert_moved(extents: &[Extent], others: &[Extent], set: &mut Bloc
 }
 
 /// How many bytes of these blocks are dirty or being written. Fails before Linux 6.5.
-pub(super) fn dirty_bytes(file: &File, blocks: Range<u32>) -> io::Result<u64> {
+pub(crate) fn dirty_bytes(file: &File, blocks: Range<u32>) -> io::Result<u64> {
     let (range, mut pages) = ([offset(blocks.start), offset(blocks.end - blocks.start)], [0u64; 5]);
     // SAFETY: the arrays have the layouts of `cachestat_range` and `cachestat`.
     Errno::result(unsafe {

@@ -23,12 +23,15 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, openat};
 
 pub(super) use self::block_set::BlockSet;
 use self::device::Device;
 pub(crate) use self::instance::remove_unused_instances;
+#[cfg(test)]
+pub(crate) use self::layout::dirty_bytes;
 use self::trace::Trace;
 pub(super) use self::watch::Watch;
 use super::blocks::{Content, offset};
@@ -42,6 +45,9 @@ const LARGE_BYTES_MIN: u64 = 8 << 20;
 
 /// A file of this size is watched once it has changed. Reading a smaller one is cheaper.
 const CHANGING_BYTES_MIN: u64 = 256 << 10;
+
+/// The default of [`Hints::slow_flush`].
+const SLOW_FLUSH: Duration = Duration::from_secs(1);
 
 /// The lock is held while a trace starts, so that a file system gets only one.
 static TRACES: Mutex<Vec<Weak<Trace>>> = Mutex::new(Vec::new());
@@ -59,11 +65,13 @@ pub(crate) struct Hints {
     /// The worst method of this round, and that of the last round that read a large file.
     current: Option<Method>,
     previous: Option<Method>,
+    /// Once the disk has taken longer to write a file's dirty pages, passes avoid waiting for them.
+    pub(crate) slow_flush: Duration,
 }
 
 impl Hints {
     pub(crate) fn new(marker: PathBuf) -> Self {
-        Self { marker: Some(marker), ..Self::default() }
+        Self { marker: Some(marker), slow_flush: SLOW_FLUSH, ..Self::default() }
     }
 
     pub(super) fn begin_round(&mut self) {
@@ -105,7 +113,8 @@ impl Hints {
         });
         let trace = self.traces[at].1.clone().inspect_err(|it| self.record(*it)).ok()?;
         // Files that may never change leave room for those that do.
-        (has_changed || !trace.is_half_full()).then(|| Box::new(Watch::new(trace, &stat)))
+        (has_changed || !trace.is_half_full())
+            .then(|| Box::new(Watch::new(trace, &stat, self.slow_flush)))
     }
 
     /// Switches the hint off for all standbys of this node.
@@ -145,7 +154,7 @@ fn start_with_probe(device: Device, directory: &File) -> io::Result<Arc<Trace>> 
     file.write_all_at(&vec![1; 2 * BLOCK_BYTES], 0)?;
     stamp::write_back(&file, true)?;
     let trace = Arc::new(Trace::start(device, instance)?);
-    let mut watch = Watch::new(Arc::clone(&trace), &file.metadata()?);
+    let mut watch = Watch::new(Arc::clone(&trace), &file.metadata()?, Duration::MAX);
     let content = Content { file, size: offset(2) };
     watch.changes(&content, &[], false)?;
     watch.finish();

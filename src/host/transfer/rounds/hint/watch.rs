@@ -5,7 +5,8 @@
 //! that no write can slip between them.
 //!
 //! 1. It has a dirty page. A pass writes those to the disk first, which also makes the next store
-//!    through a mapping visible. A pause only lists them if that is quicker.
+//!    through a mapping visible. A pause only lists them if that is quicker, and so does a pass on
+//!    a slow disk.
 //! 2. Its extents have changed, as in a truncation or the first write to an unwritten extent.
 //! 3. A request to its sectors has completed. This also covers sectors that were freed and reused.
 //! 4. The copy has data where the file has a hole. The last pass may have read a dirty page that
@@ -41,7 +42,9 @@ pub(crate) struct Watch {
     last_loss: Option<Instant>,
     /// How long the last pass waited for the disk to take the dirty pages.
     flush_time: Duration,
-    /// The part of that time that a pause would not have taken.
+    /// As in [`Hints`](super::Hints).
+    slow_flush: Duration,
+    /// The part of `flush_time` that a pause would not have taken.
     pub(crate) avoidable_time: Duration,
     pub(crate) method: Method,
     /// A pass has relied on the hint since the whole file was last read.
@@ -51,7 +54,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(trace: Arc<Trace>, stat: &Metadata) -> Self {
+    pub(super) fn new(trace: Arc<Trace>, stat: &Metadata, slow_flush: Duration) -> Self {
         Self {
             key: trace.add(),
             trace,
@@ -59,6 +62,7 @@ impl Watch {
             pending: None,
             last_loss: None,
             flush_time: Duration::ZERO,
+            slow_flush,
             avoidable_time: Duration::ZERO,
             method: Method::Hint,
             is_unverified: false,
@@ -69,6 +73,13 @@ impl Watch {
     /// Whether the file needs a pass even if its status is unchanged, as after a slow direct write.
     pub(crate) fn has_writes(&self) -> bool {
         self.pending.as_ref().is_none_or(|it| it.count() > 0) || self.trace.has_writes(self.key)
+    }
+
+    /// Whether the file has a few dirty pages that a pass should read instead of waiting for the disk.
+    pub(crate) fn leaves_dirty(&self, content: &Content) -> bool {
+        self.flush_time > self.slow_flush
+            && layout::dirty_bytes(&content.file, 0..blocks::count(content.size))
+                .is_ok_and(|bytes| (1..=CHEAP_DIRTY_BYTES).contains(&bytes))
     }
 
     /// The blocks to read, or `None` for all. `known` are those that the copy has. After an error,
@@ -124,7 +135,9 @@ impl Watch {
         let hash_time = Duration::from_nanos(
             dirty.map_or(content.size, |it| it.saturating_sub(CHEAP_DIRTY_BYTES)),
         );
-        if is_paused && hash_time <= self.flush_time {
+        let is_slow = self.flush_time > self.slow_flush && dirty.is_some() && hash_time.is_zero();
+        if is_slow || (is_paused && hash_time <= self.flush_time) {
+            self.avoidable_time = Duration::ZERO;
             if dirty > Some(0) {
                 layout::insert_dirty(&content.file, all, &mut set)?;
             }

@@ -276,7 +276,7 @@ impl Scanner<'_> {
         entry: &mut Entry,
     ) -> Result<(), Stop> {
         // A pause has no time to write dirty pages.
-        let stamp = stamp.filter(|_| self.is_reliable && self.deadline.is_none());
+        let mut stamp = stamp.filter(|_| self.is_reliable && self.deadline.is_none());
         let watch = entry.watch.take().filter(|it| it.inode == status.inode && !self.hints.is_off);
         let (is_described, had_content) = (entry.stamp == DESCRIBED, !entry.blocks.is_empty());
         let is_listed = entry.stamp == LISTED;
@@ -295,7 +295,9 @@ impl Scanner<'_> {
                     content.data_blocks()?.into_iter().map(|number| (number, UNKNOWN)).collect();
                 return Ok(());
             }
-            if stamp.is_some() {
+            if watch.as_ref().is_some_and(|it| it.leaves_dirty(&content)) {
+                stamp = None;
+            } else if stamp.is_some() {
                 let start = Instant::now();
                 stamp::write_back(&content.file, true)?;
                 self.avoidable_time += start.elapsed();

@@ -5,6 +5,7 @@ mod writer;
 
 use std::cell::RefCell;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate};
@@ -15,7 +16,7 @@ use super::comparison::{bytes_read_by_thread, overwrite};
 use super::rounds::Pair;
 use crate::base::sync::Mutex;
 use crate::host::transfer::rounds::Index;
-use crate::host::transfer::rounds::hint::{Hints, remove_unused_instances};
+use crate::host::transfer::rounds::hint::{Hints, dirty_bytes, remove_unused_instances};
 use crate::model::standby::Method;
 
 const FILE: &str = "root/data/db";
@@ -23,9 +24,13 @@ const EVENT_SWITCH: &str = "events/block/block_rq_complete/enable";
 
 /// A standby of the disk's data that has had its first round.
 fn standby(name: &str, disk: &Disk) -> Pair {
+    standby_with(name, disk, Hints::new(disk.path("marker")))
+}
+
+fn standby_with(name: &str, disk: &Disk, hints: Hints) -> Pair {
     let mut pair = Pair::new(name);
     fs::remove_dir(std::mem::replace(&mut pair.trees.source, disk.path("root/data"))).unwrap();
-    pair.index.hints = Hints::new(disk.path("marker"));
+    pair.index.hints = hints;
     pair.round().unwrap();
     // The events of the first copy must not cover later writes.
     std::thread::sleep(Duration::from_millis(200));
@@ -100,7 +105,12 @@ fn compare_rounds(name: &str, has_partition: bool, options: &str) {
     let (rounds, seed) = (setting("HINT_ROUNDS", 24usize), setting("SEED", 1).to_le_bytes()[0]);
     let disk = Disk::new(name, has_partition, options);
     let writer = Mutex::new(Writer::create(&disk.path(FILE), seed));
-    let mut pairs = ["a", "b"].map(|it| standby(&format!("{name}-{it}"), &disk));
+    // One of the standbys takes the disk for a slow one.
+    let mut pairs = [("a", has_partition), ("b", !has_partition)].map(|(suffix, is_slow)| {
+        let mut hints = Hints::new(disk.path("marker"));
+        hints.slow_flush = if is_slow { Duration::ZERO } else { Duration::MAX };
+        standby_with(&format!("{name}-{suffix}"), &disk, hints)
+    });
     pairs[1].has_slices = true;
     let instances = disk.instances();
     assert_eq!(instances.len(), 1, "the standbys share a trace");
@@ -152,6 +162,25 @@ fn every_round_equals_its_pause_under_random_writes_on_a_disk() {
 #[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
 fn every_round_equals_its_pause_under_random_writes_on_a_partition() {
     compare_rounds("hint-partition", true, "discard");
+}
+
+#[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
+fn on_a_slow_disk_a_round_copies_dirty_pages_without_writing_them() {
+    let disk = Disk::new("hint-slow", false, "data=ordered");
+    let mut writer = Writer::create(&disk.path(FILE), 1);
+    let mut hints = Hints::new(disk.path("marker"));
+    hints.slow_flush = Duration::ZERO;
+    let mut pair = standby_with("hint-slow", &disk, hints);
+    let file = fs::File::options().write(true).open(disk.path(FILE)).unwrap();
+    for byte in [1, 2] {
+        file.write_all_at(&[byte], 0).unwrap();
+        writer.expected[0] = byte;
+        std::thread::sleep(Duration::from_millis(40));
+        assert_round(&mut pair, &writer, Method::Hint);
+        // Before Linux 6.5, a pass cannot list dirty pages.
+        assert_ne!(dirty_bytes(&file, 0..1).ok(), Some(0));
+    }
 }
 
 #[test]
