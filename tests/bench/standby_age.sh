@@ -6,7 +6,7 @@
 #   stalls       pgbench, while the card stalls for 1 to 3 s at a time
 #   crawl        pgbench, while the card writes 100 kB a second
 #   files        a busy file beside 50,000 small ones
-#   scan         a busy file of 1 GB, without the write hint, on a board with a fast disk and 2 GB
+#   scan         a busy file of 1 GB, without the write hint, on a board with 2 GB
 #   slow-scan    the same with a fifth of a core
 #   sync         a busy file, and once a synchronous write of 8 s that a round has to wait for
 #   comparison   a busy file, while both nodes compare QUIET_MB (10,000) megabytes of quiet files
@@ -53,6 +53,11 @@ start_file_writer() {
 # Blocks that repeat compress well, which shortens the first copy.   usage: write_file PATH MEGABYTES
 write_file() { head -c "$2MB" <(yes "$1") | dd of="$1" bs=4M iflag=fullblock conv=fsync status=none; }
 
+# A board with free memory keeps its files cached. Some virtual machines drop pages that are idle.
+keep_cached() {
+  while sleep 5; do find "$data" -type f -exec cat {} + &>/dev/null || :; done &
+}
+
 # usage: limit_holder MEMORY_BYTES CPU_MICROSECONDS_OF_100000
 limit_holder() {
   if has_cgroup_v2; then
@@ -77,11 +82,11 @@ prepare_data() {
   comparison) for number in {1..10}; do write_file "$data/quiet-$number" $((quiet_megabytes / 10)); done ;;
   esac
   if [[ $scenario = @(stalls|crawl) ]]; then start_database; else start_file_writer; fi
+  [[ $scenario != @(stalls|crawl|*scan) ]] || keep_cached
 }
 
 start_accident() {
-  # A pause could not read the large file from a card.
-  [[ $scenario = *scan ]] || card_profile a1 1 2
+  card_profile a1 1 2
   case $scenario in
   stalls) card_profile stalling 1 ;;
   crawl) card_profile crawling 1 ;;
