@@ -12,6 +12,8 @@ use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::model::engine::standby::{RestorePoint, Standby};
 use crate::model::engine::state::StandbyState;
+use crate::model::engine::volume::ClusterVolumeList;
+use crate::model::local_data::contains;
 use crate::model::restore_point::Reason;
 use crate::model::volume::{argument, describe};
 
@@ -123,21 +125,25 @@ pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Re
         return ctx.print_line(new);
     }
     let standby = find(&ctx.client, &name, node)?;
+    let mut reverted = Vec::new();
     for member in &standby.data {
         let points = Points::fetch(&ctx.client, member, Some(&standby.node_id))?.all;
-        if points.iter().all(|it| it.number != number) {
+        if points.iter().any(|it| it.number == number) {
+            reverted.push(member.as_str());
+        } else {
             ctx.print_error(&format!(
                 "The restore point lacks {}, which stays as it is.",
                 describe(member)
             ))?;
         }
     }
-    let text = format!(
+    let mut question = vec![format!(
         "This restarts the services of {} with the data of {time}.\nThe current state becomes a \
-         restore point.",
+         restore point, and this command prints its time.",
         names(&standby)
-    );
-    ask(&text, args.force, ctx)?;
+    )];
+    question.extend(configuration_warning(&standby, &reverted, &ctx.client)?);
+    ask(&question.join("\n"), args.force, ctx)?;
     ctx.client.post_empty(&format!("{PATH}/{}/restore?point={number}", standby.id))?;
     let last = watch(&standby, &|it| it.state != StandbyState::Restoring, ctx)?
         .filter(|it| !matches!(it.state, StandbyState::Removing | StandbyState::Promoting));
@@ -152,6 +158,35 @@ pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Re
     }
     services::wait_for_start(&standby, &standby.holder_id, ctx)?;
     ctx.print_line(&name)
+}
+
+/// Names the configuration binds that a restore of the `reverted` members replaces with the data.
+fn configuration_warning(
+    standby: &Standby,
+    reverted: &[&str],
+    client: &Client,
+) -> Result<Option<String>, CliError> {
+    let ClusterVolumeList { mut binds, .. } = client.get("/skep/volumes")?;
+    let member_of = |path: &str| reverted.iter().find(|member| contains(member, path));
+    binds.retain(|bind| {
+        bind.claimed
+            && !bind.written
+            && bind.node_id == standby.holder_id
+            && member_of(&bind.name).is_some()
+    });
+    let Some(example) = binds.first().and_then(|bind| member_of(&bind.name)) else {
+        return Ok(None);
+    };
+    let paths = Vec::from_iter(binds.iter().map(|bind| escape::single_line(&bind.name)));
+    Ok(Some(format!(
+        "WARNING: this also reverts the configuration in {}. All later edits of these files on {} \
+         are replaced.\nTo get them back afterwards, copy them from the new restore point into a \
+         volume on {}, for example with 'skep volume restore --at TIME --into NAME {}'.",
+        paths.join(", "),
+        standby.holder_name,
+        standby.node_name,
+        escape::single_line(&argument(example))
+    )))
 }
 
 /// A time that `--at` accepts.

@@ -3,6 +3,7 @@
 use std::fs;
 
 use super::fixture::{PI1, PI2, Site};
+use crate::node::remedies;
 
 const DB: &str = "db: image: plain, volumes: ['./data:/data', './app.conf:/app.conf:ro', \
                   './old.conf:/old.conf:ro', './conf:/conf:ro']";
@@ -129,4 +130,32 @@ fn an_edit_in_a_project_folder_that_a_service_writes_to_is_named() {
     site.run("compose move pi2");
     site.put(PI1, "~/app/app.conf", "pi1");
     assert_reported(&site, &site.run("volume move ~/app pi1").err, &["app.conf"]);
+}
+
+#[test]
+fn a_restore_point_names_the_configuration_that_it_reverts_before_it_asks() {
+    let site = Site::new(2);
+    for file in ["app.conf", "old.conf", "conf/a", "data/rows"] {
+        site.put(PI1, &format!("~/app/{file}"), "first");
+    }
+    site.compose_file(&[DB]);
+    site.run("compose up -d");
+    site.run("compose standby add --interval 1h");
+    let newest_point =
+        || site.run("volume history -q ./data").out.lines().next().unwrap().to_owned();
+    let restore = format!("volume restore --at {} ./data", newest_point());
+    site.put(PI1, "~/app/app.conf", "edited");
+
+    let question = site.try_run(&format!("{restore} </dev/null")).out;
+    let binds = site.expand("configuration in ~/app/app.conf, ~/app/conf, ~/app/old.conf.");
+    assert!(question.contains(&binds), "{question}");
+    assert_eq!(site.read("db", "/app.conf"), "edited");
+
+    let report = site.run(&restore).err;
+    assert_eq!(site.read("db", "/app.conf"), "first");
+    let time =
+        report.lines().find_map(|line| line.strip_prefix("To undo this, restore again with --at "));
+    let remedy = remedies(&question).find(|command| command.contains("--into")).expect(&question);
+    site.run(&remedy.replace("NAME", "edits").replace("TIME", time.expect(&report)));
+    assert_eq!(fs::read_to_string(site.path(PI2, "edits").join("app.conf")).unwrap(), "edited");
 }
