@@ -112,6 +112,31 @@ fn a_recreated_bind_inside_another_does_not_replace_the_backup() {
     site.run(BACKUP);
 }
 
+#[test]
+fn a_shrunken_bind_inside_another_does_not_replace_the_backup() {
+    for outer in [".", "./data"] {
+        let site = Site::new(1);
+        let rows = "row\n".repeat(50_000);
+        site.put(PI1, "~/app/data/photo", &rows);
+        site.put(PI1, "~/app/data/db/rows", &rows);
+        site.put(PI1, "~/app/data/db/log", "a line");
+        site.put(PI1, "~/app/data/queue/job", &"word".repeat(2_000));
+        site.compose_file(&[format!(
+            "db: image: plain, volumes: ['{outer}:/app', './data/db:/db', './data/queue:/queue']"
+        )]);
+        site.run("compose up -d");
+        site.run(BACKUP);
+        // A few kilobytes come and go in ordinary use.
+        site.put(PI1, "~/app/data/queue/job", "1");
+        site.run(BACKUP);
+        fs::remove_file(site.path(PI1, "~/app/data/db/rows")).unwrap();
+        let refusal = assert_refused(&site, &["./data/db, which has shrunk from"]);
+        restore_as_printed(&site, &refusal);
+        assert!(site.read("db", "/db/rows") == rows);
+        site.run(BACKUP);
+    }
+}
+
 /// The data has never been empty, so it has no origin, like all data from release 0.9.0.
 fn site_with_existing_data(rows: &str) -> Site {
     let site = Site::new(1);

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use super::content::{Content, bind_sources, volume_names};
 use super::folder::BackupFolder;
+use crate::archive::for_each_file;
 use crate::archive::origin::{Files, Summary};
 use crate::base::escape;
 use crate::base::units::human_size_3;
@@ -32,6 +33,11 @@ use crate::model::volume::{argument, is_bind};
 
 /// Data counts as lost if its archive has shrunk by this factor.
 const SHRINK_FACTOR: u64 = 10;
+
+/// About what an archive needs for its root and its trailer, and for the headers of each file. They
+/// keep a few kilobytes of data from counting as shrunk.
+const ARCHIVE_OVERHEAD_BYTES: u64 = 3 << 10;
+const FILE_OVERHEAD_BYTES: u64 = 2 << 10;
 
 /// The backup that a new one would replace.
 pub(super) struct Previous {
@@ -52,6 +58,22 @@ struct SavedCopy {
 /// Returns nothing for an archive that is missing or damaged, so that a new backup can replace it.
 fn summarize(archive: &Path, inner: &Path) -> Option<Summary> {
     Summary::read(&mut BufReader::new(File::open(archive).ok()?), inner).ok()
+}
+
+/// Estimates the size that an archive of the bind at `inner` alone would have.
+fn inner_bytes(archive: &Path, inner: &Path) -> Option<u64> {
+    let mut bytes = ARCHIVE_OVERHEAD_BYTES;
+    let listed = for_each_file(File::open(archive).ok()?, &mut |path, entry| {
+        if path.starts_with(inner) {
+            bytes = bytes.saturating_add(FILE_OVERHEAD_BYTES).saturating_add(entry.size);
+        }
+    });
+    listed.ok().map(|()| bytes)
+}
+
+fn shrinkage(old_bytes: u64, bytes: u64) -> Option<String> {
+    let [from, to] = [old_bytes, bytes].map(human_size_3);
+    (bytes < old_bytes / SHRINK_FACTOR).then(|| format!("has shrunk from {from} to {to}"))
 }
 
 /// Says that the data may be half migrated. `specs` includes the services of a project that is down.
@@ -148,15 +170,15 @@ impl Previous {
             match compare(&old, &current) {
                 Comparison::Emptied => Some("is empty now".to_owned()),
                 Comparison::Recreated => Some("has been recreated since".to_owned()),
-                _ if old.files == Files::None || !inner.as_os_str().is_empty() => None,
+                _ if old.files == Files::None => None,
+                _ if !inner.as_os_str().is_empty() => {
+                    let bytes = inner_bytes(&folder.path_of(archive), inner).unwrap_or(0);
+                    shrinkage(inner_bytes(&saved.path, inner)?, bytes)
+                }
                 Comparison::Unknown if is_redeployed => {
                     Some("was not restored on this new cluster".to_owned())
                 }
-                _ if archive.bytes < saved.bytes / SHRINK_FACTOR => {
-                    let [from, to] = [saved.bytes, archive.bytes].map(human_size_3);
-                    Some(format!("has shrunk from {from} to {to}"))
-                }
-                Comparison::Same | Comparison::Unknown => None,
+                Comparison::Same | Comparison::Unknown => shrinkage(saved.bytes, archive.bytes),
             }
         };
         let mut problems = Vec::new();
