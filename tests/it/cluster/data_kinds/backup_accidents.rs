@@ -351,6 +351,22 @@ fn site_that_stops_slowly() -> Site {
 }
 
 #[test]
+fn a_refused_backup_says_that_it_could_not_start_a_service_again() {
+    let site = Site::new(1);
+    site.put(PI1, "~/app/data/rows", "first");
+    site.compose_file(&[
+        "db: image: plain, volumes: ['./data:/data'], command: [sh, -c, 'cat /data/rows && exec sleep 1000'], \
+         healthcheck: {test: [CMD, cat, /data/rows], interval: 100ms, retries: 1000}",
+        "web: image: plain, depends_on: {db: {condition: service_healthy}}",
+    ]);
+    site.run("compose up -d");
+    site.run(BACKUP);
+    fs::remove_file(site.path(PI1, "~/app/data/rows")).unwrap();
+    let errors = site.fails("compose backup --stop ../backup");
+    assert_has(&errors, &["./data, which", "WARNING: not all services have started again"]);
+}
+
+#[test]
 fn services_that_a_killed_backup_has_stopped_fail_the_check_until_they_start() {
     let site = site_that_stops_slowly();
     let kill_backup = || {

@@ -124,13 +124,15 @@ pub(in crate::cli::commands::compose) fn run(
     let started = saved.map_err(|it| {
         it.with_suffix("\nNo new backup was written, and a previous one is unchanged.")
     })?;
-    if let Some(previous) = &previous {
+    let checked = previous.as_ref().map_or(Ok(()), |previous| {
         previous.keep_targets(&mut manifest);
         let problems = previous.replaced_data(&manifest, &folder, content, state);
-        previous.refuse(&problems, args, &target, options)?;
-    }
+        previous.refuse(&problems, args, &target, options)
+    });
     let size = human_size_3(manifest.archives().map(|it| it.bytes).sum());
-    folder.commit(manifest)?;
+    if let Err(error) = checked.and_then(|()| folder.commit(manifest)) {
+        return stop::warn_if_failed(&started, ctx).and(Err(error));
+    }
     warn(&dropped, ctx)?;
     ctx.print_line(&format!("Saved project {name} in {} ({size})", target.display()))?;
     started

@@ -29,8 +29,17 @@ pub(super) fn start_after_interruption(
         return Ok(());
     }
     ctx.print_error("WARNING: the last backup was interrupted, and has left services stopped")?;
-    lifecycle::start_named(project, &names, ctx)
-        .or_else(|error| ctx.print_error(&format!("WARNING: {error}")))
+    let started = lifecycle::start_named(project, &names, ctx);
+    warn_if_failed(&started, ctx)
+}
+
+/// Reports the result of a start that is not going to be the command's result.
+pub(super) fn warn_if_failed(
+    started: &Result<(), CliError>,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let Err(error) = started else { return Ok(()) };
+    ctx.print_error(&format!("WARNING: not all services have started again: {error}"))
 }
 
 /// Calls `work` while the services are stopped. The inner result is that of their start.
@@ -73,8 +82,8 @@ pub(super) fn while_stopped(
     let result = stop::stop(ctx, name, active, None).and_then(|()| work(ctx));
     let started =
         lifecycle::start_named(project, &names, ctx).and_then(|()| set_stopped(Vec::new()));
-    if let (Err(_), Err(error)) = (&result, &started) {
-        ctx.print_error(&format!("WARNING: {error}"))?;
+    if result.is_err() {
+        warn_if_failed(&started, ctx)?;
     }
     result.map(|()| started)
 }
