@@ -52,6 +52,8 @@ pub struct Project {
     pub directory: PathBuf,
     /// The variables for interpolation: the process's environment over `.env`.
     pub environment: BTreeMap<String, String>,
+    /// The variables that the files take from the process, without those that `.env` sets alike.
+    pub process_variables: BTreeSet<String>,
     /// The document in long syntax, structured like the output of `docker compose config`.
     pub root: Node,
     /// The absolute paths of the merged files.

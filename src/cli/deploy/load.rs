@@ -84,6 +84,11 @@ fn read_limited(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Whether a variable of the environment is one that another shell may lack, and no option of Compose.
+pub(crate) fn is_shell_variable(name: &str) -> bool {
+    !name.starts_with("COMPOSE_") && !LOGIN_VARIABLES.contains(&name)
+}
+
 /// Splits the values of `-c`, each a comma-separated list as in Docker.
 pub(crate) fn split_files(lists: &[String]) -> Vec<String> {
     lists.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect()
@@ -139,11 +144,7 @@ pub(crate) fn load_silently(
     // A variable that is not UTF-8 counts as unset.
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .filter(|(name, _)| {
-            !options.skip_shell_variables
-                || name.starts_with("COMPOSE_")
-                || LOGIN_VARIABLES.contains(&name.as_str())
-        })
+        .filter(|(name, _)| !(options.skip_shell_variables && is_shell_variable(name)))
         .collect();
     let host = &*options.host;
     let options = loader::Options {

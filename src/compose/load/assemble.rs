@@ -138,7 +138,7 @@ impl Assembler<'_, '_> {
             }
             paths => paths.iter().map(|path| self.read(path, outer)).collect::<Option<_>>()?,
         };
-        let mut environment = Environment { outer: Some(outer), variables: BTreeMap::new() };
+        let mut environment = Environment::below(outer);
         environment.add_files(&env_files, self.session);
         let project = self.assemble(&files, &base, &environment);
         for (_, definition) in project.entries_at("secrets").chain(project.entries_at("configs")) {

@@ -44,7 +44,7 @@ pub(super) fn discover(
     session: &mut Session,
 ) -> Inputs {
     let working_directory = &options.working_directory;
-    let mut environment = Environment { outer: None, variables: options.environment.clone() };
+    let mut environment = Environment::of_process(options.environment.clone());
     let mut env_names: Vec<&str> = options.env_files.iter().map(String::as_str).collect();
     if env_names.is_empty() && !options.is_from_flags {
         let listed = options.environment.get("COMPOSE_ENV_FILES").map_or("", String::as_str);

@@ -1,23 +1,50 @@
 //! The variables for interpolation, and the `environment` and `labels` that services read from files.
 
+use std::cell::RefCell;
 use std::path::Path;
 
 use super::dotenv::{self, Format};
 use super::reader::{Reader, Source};
 use super::session::{Session, Size};
-use crate::base::collections::BTreeMap;
+use crate::base::collections::{BTreeMap, BTreeSet};
 use crate::compose::node::{Node, Value};
 
 /// Variables in layers. An included project adds a layer below those of the including one.
 #[derive(Debug, Default)]
 pub(super) struct Environment<'a> {
     /// Takes precedence over `variables`.
-    pub(super) outer: Option<&'a Environment<'a>>,
+    outer: Option<&'a Environment<'a>>,
     pub(super) variables: BTreeMap<String, String>,
+    /// The variables of the process that no env file sets to the same value.
+    only_in_process: BTreeSet<String>,
+    /// Those of `only_in_process` that were looked up.
+    used_from_process: RefCell<BTreeSet<String>>,
 }
 
-impl Environment<'_> {
+impl<'a> Environment<'a> {
+    pub(super) fn of_process(variables: BTreeMap<String, String>) -> Self {
+        Self { only_in_process: variables.keys().cloned().collect(), variables, ..Self::default() }
+    }
+
+    /// An empty layer below `outer`.
+    pub(super) fn below(outer: &'a Environment<'a>) -> Self {
+        Self { outer: Some(outer), ..Self::default() }
+    }
+
+    /// The value of `Project::process_variables` for the finished document `root`.
+    pub(super) fn process_variables(&self, root: &Node) -> BTreeSet<String> {
+        // The loader does not look up the variable that has a secret's or config's content.
+        let payloads = root.entries_at("secrets").chain(root.entries_at("configs"));
+        let names = payloads.filter_map(|(_, payload)| payload.str_at("environment"));
+        let mut used = self.used_from_process.borrow().clone();
+        used.extend(names.filter(|name| self.only_in_process.contains(*name)).map(str::to_owned));
+        used
+    }
+
     pub(super) fn get(&self, name: &str) -> Option<&str> {
+        if self.only_in_process.contains(name) {
+            self.used_from_process.borrow_mut().insert(name.to_owned());
+        }
         let outer = self.outer.and_then(|outer| outer.get(name));
         outer.or_else(|| self.variables.get(name).map(String::as_str))
     }
@@ -30,6 +57,9 @@ impl Environment<'_> {
         }
         for (name, node) in added {
             if let Value::String(value) = node.value {
+                if self.variables.get(&name) == Some(&value) {
+                    self.only_in_process.remove(&name);
+                }
                 self.variables.entry(name).or_insert(value);
             }
         }

@@ -154,12 +154,14 @@ fn load_project(
     }
     let unread_files =
         unread_files.iter().map(|it| directory.join(environment.expand_home(it))).collect();
+    let process_variables = environment.process_variables(&root);
     variables.extend(environment.variables);
     let files = files.into_iter().map(|file| file.source.path).collect();
     Some(Project {
         directory,
         files,
         environment: variables,
+        process_variables,
         root,
         inactive,
         skipped,

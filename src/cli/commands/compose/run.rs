@@ -5,7 +5,9 @@
 use super::{build, job};
 use crate::cli::args::compose::Run;
 use crate::cli::client::Client;
+use crate::cli::client::project::ProjectClient;
 use crate::cli::context::{Context, Destination};
+use crate::cli::deploy::apply::project_files;
 use crate::cli::deploy::load::LoadOptions;
 use crate::cli::deploy::one_off::definition::await_client;
 use crate::cli::deploy::one_off::{self, Session};
@@ -60,6 +62,8 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
     let services = args.words[..1].to_vec();
     let (project, mut stack) =
         load_stack(&LoadOptions { services, skip_dependencies: args.no_deps, ..files })?;
+    let state = ProjectClient::new(&ctx.client, &stack.name, &[]).state()?;
+    project_files::check_not_restoring(&stack.name, &state, "")?;
     build::set_output(&mut stack, args.quiet_build || args.quiet, false);
     let index = position(&stack, &args.words[0])?;
     let service = &stack.services[index];

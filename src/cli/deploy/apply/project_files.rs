@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::base::base64;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
-use crate::cli::deploy::load::LoadOptions;
+use crate::cli::deploy::load::{LoadOptions, is_shell_variable};
 use crate::cli::error::{CliError, plain};
 use crate::compose::load::STANDARD_INPUT;
 use crate::compose::project::{Files, Project};
@@ -17,6 +17,15 @@ use crate::model::volume::argument;
 
 pub(crate) fn path(project: &str) -> String {
     format!("/skep/project-files?name={}", encode(project))
+}
+
+/// The files of the last deploy. The managers keep none of a large project, and none after `down
+/// --volumes`.
+pub(crate) fn fetch(project: &str, client: &Client) -> Result<Option<ProjectFiles>, CliError> {
+    match client.get(&path(project)) {
+        Err(error) if error.is_not_found() => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// A project that comes from standard input has no files.
@@ -52,7 +61,29 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions, client: &Client) ->
     let mut files = stored.map(|it| it.files).unwrap_or_default();
     files.retain(|file| missing.iter().any(|it| *it == Path::new(&file.path)));
     files.extend(load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)));
-    ProjectFiles { directory: project.directory.display().to_string(), options, files }
+    let shell_variables = project.process_variables.iter().filter(|name| is_shell_variable(name));
+    ProjectFiles {
+        directory: project.directory.display().to_string(),
+        options,
+        files,
+        shell_variables: shell_variables.cloned().collect(),
+    }
+}
+
+/// Refuses a project whose restore has not ended. `escape` is that of [`check_folder`].
+pub(crate) fn check_not_restoring(
+    name: &str,
+    state: &ProjectState,
+    escape: &str,
+) -> Result<(), CliError> {
+    if state.restoring.is_empty() {
+        return Ok(());
+    }
+    Err(plain(format!(
+        "the restore of project {name} has not ended, so its data may be a mixture: run 'skep \
+         compose -p {name} restore {}' again{escape}",
+        argument(&state.restoring)
+    )))
 }
 
 /// Refuses a folder whose files another one has replaced since, or whose restore has not ended.
@@ -64,13 +95,7 @@ pub(crate) fn check_folder(
     escape: &str,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    if !state.restoring.is_empty() {
-        return Err(plain(format!(
-            "the restore of project {name} has not ended, so its data may be a mixture: run 'skep \
-             compose -p {name} restore {}' again{escape}",
-            argument(&state.restoring)
-        )));
-    }
+    check_not_restoring(name, state, escape)?;
     let is_here = |it: &ProjectFolder| !it.is_on_other_node && it.path == files.directory;
     let checksum = files.checksum();
     let Some(last) = state.folders.last().filter(|it| !is_here(it) && it.checksum != checksum)

@@ -25,6 +25,10 @@ engine! {
             options: Vec<String>,
             files: Vec<ProjectFile>,
         }
+        omit {
+            /// The names of the variables that came from the shell. Release 0.9.0 stored none.
+            shell_variables: Vec<String>,
+        }
     }
 
     ProjectFile {

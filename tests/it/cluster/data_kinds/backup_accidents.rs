@@ -285,6 +285,9 @@ fn an_interrupted_restore_keeps_the_backup_and_fails_the_check() {
         fs::remove_file(&volume).unwrap();
         fs::rename(&moved, &volume).unwrap();
         assert_refused(&site, &["the restore of project app has not ended"]);
+        for line in ["compose up -d", "compose run --rm -T named true"] {
+            assert_has(&site.fails(line), &["the restore of project app has not ended"]);
+        }
         site.problems()
     };
     site.follow(&interrupt_restore(), "compose -p app restore");

@@ -10,7 +10,7 @@ use crate::cli::deploy::apply::project_files;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load::{LoadOptions, load_silently};
 use crate::cli::deploy::spec::{is_unnamed, key_of, mounts};
-use crate::cli::error::{CliError, ignore_not_found};
+use crate::cli::error::CliError;
 use crate::compose::project::Project;
 use crate::compose::stack::{Defaults, Stack};
 use crate::compose::translate::translate;
@@ -25,7 +25,14 @@ pub(super) fn find(
     state: &ProjectState,
     client: &Client,
 ) -> Result<Vec<String>, CliError> {
-    let mut differences = edited_files(&project.name, files, client)?;
+    let last_deploy = project_files::fetch(&project.name, client)?.unwrap_or_default();
+    let mut differences = edited_files(&last_deploy, files);
+    if !last_deploy.shell_variables.is_empty() {
+        differences.push(format!(
+            "the last deploy took the values of {} from its shell, which no backup saves",
+            last_deploy.shell_variables.join(", ")
+        ));
+    }
     let Some((file, stack)) = load_without_shell(&project.name, options) else {
         differences.push("the saved files need variables of the shell, which no backup has".into());
         return Ok(differences);
@@ -49,21 +56,11 @@ pub(super) fn find(
     Ok(differences)
 }
 
-fn edited_files(
-    project: &str,
-    files: &ProjectFiles,
-    client: &Client,
-) -> Result<Vec<String>, CliError> {
-    // The managers keep no files of a large project, and none after `down --volumes`.
-    let deployed = match client.get::<ProjectFiles>(&project_files::path(project)) {
-        Ok(deployed) => deployed.files,
-        error => ignore_not_found(error).map(|()| Vec::new())?,
-    };
-    let edited = files
-        .files
-        .iter()
-        .filter(|file| deployed.iter().any(|old| old.path == file.path && old.data != file.data));
-    Ok(edited.map(|file| format!("{} has an edit that was not deployed", file.path)).collect())
+fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<String> {
+    let edited = saved.files.iter().filter(|file| {
+        deployed.files.iter().any(|old| old.path == file.path && old.data != file.data)
+    });
+    edited.map(|file| format!("{} has an edit that was not deployed", file.path)).collect()
 }
 
 fn load_without_shell(project: &str, options: &LoadOptions) -> Option<(Project, Stack)> {

@@ -7,11 +7,10 @@ use crate::cli::deploy::apply::project_files;
 use crate::cli::deploy::cluster;
 use crate::cli::deploy::load::{LoadOptions, load_silently};
 use crate::cli::deploy::spec::key_of;
-use crate::cli::error::{CliError, ignore_not_found};
+use crate::cli::error::CliError;
 use crate::compose::load::{Need, STANDARD_INPUT};
 use crate::compose::project::Project;
 use crate::model::compose_labels::CONFIG_FILES;
-use crate::model::engine::project::ProjectFiles;
 use crate::model::engine::service::{Service, ServiceSpec};
 
 /// The options of the last deploy. Those of this command only select the project, unless the deploy's
@@ -22,13 +21,8 @@ pub(super) fn as_deployed(given: &LoadOptions, ctx: &mut Context) -> Result<Load
     let services: Vec<Service> = cluster::list(&ctx.client, "/services", name)?;
     let mut specs = Vec::from_iter(services.into_iter().map(|service| service.spec));
     specs.retain(|spec| !spec.kind().is_one_off());
-    // The managers keep no files of a large project, and none after `down --volumes`.
-    let stored = match ctx.client.get::<ProjectFiles>(&project_files::path(name)) {
-        Ok(stored) => Some(stored),
-        error => ignore_not_found(error).map(|()| None)?,
-    };
     let mut deployed = given.clone();
-    if let Some(stored) = &stored {
+    if let Some(stored) = project_files::fetch(name, &ctx.client)? {
         apply(&mut deployed, &stored.options, &file.directory);
     }
     if deployed.files.is_empty() {
