@@ -191,6 +191,51 @@ fn a_backup_and_its_restore_name_what_came_from_the_shell() {
 }
 
 #[test]
+fn a_backup_names_the_variables_that_up_took_from_its_shell_also_after_down() {
+    let mut site = Site::new(1);
+    let file = "
+secrets: {token: {environment: TOKEN}}
+services:
+  db:
+    image: plain
+    environment: ['PW=${PW:-default}', 'ZONE=${ZONE:-UTC}', SAVED, OVERRIDDEN, 'DIR=$HOME']
+    command: [sleep, '${TIME:-1000}']
+    secrets: [token]
+";
+    site.put(PI1, "~/app/compose.yaml", file);
+    site.put(PI1, "~/app/.env", "SAVED=2000\nOVERRIDDEN=1\nTOKEN=1\n");
+    let mut up = site.node().command(&site.node().program);
+    let names = ["PW", "SAVED", "OVERRIDDEN", "TIME", "TOKEN", "UNUSED"];
+    run_checked(up.args(["compose", "up", "-d"]).envs(names.map(|name| (name, "2000"))));
+    let texts = ["took the values of OVERRIDDEN, PW, TIME, TOKEN from its shell"];
+    assert_has(&site.run(BACKUP).err, &texts);
+    site.run("compose down");
+    assert_has(&site.run(BACKUP).err, &texts);
+    change_to(&mut site, "try");
+    assert_has(&site.run(RESTORE).err, &texts);
+
+    site.folder = "app";
+    site.run("compose up -d");
+    site.run("compose down");
+    assert_no_warning(&site.run(BACKUP));
+}
+
+#[test]
+fn a_bind_below_pwd_is_restored_into_the_new_folder() {
+    let mut site = Site::new(1);
+    site.put(PI1, "~/app/data/rows", "first");
+    site.compose_file(&["db: image: plain, volumes: ['${PWD}/data:/data']"]);
+    site.run("compose up -d");
+    site.run(BACKUP);
+    site.put(PI1, "~/app/data/rows", "second");
+    change_to(&mut site, "try");
+    site.run(RESTORE);
+    site.run("compose up -d");
+    assert_eq!(site.read("db", "/data/rows"), "first");
+    assert_eq!(fs::read_to_string(site.path(PI1, "~/app/data/rows")).unwrap(), "second");
+}
+
+#[test]
 fn down_rmi_in_a_copy_leaves_the_images_of_the_original_on_all_nodes() {
     let mut site = Site::new(2);
     site.compose_file(&["db: image: plain, volumes: ['data:/data']"]);

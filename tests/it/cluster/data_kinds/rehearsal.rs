@@ -127,6 +127,76 @@ fn a_rehearsal_of_a_project_with_a_fixed_name_needs_another_name() {
     assert_rows(&site, "first");
 }
 
+/// The binds of [`site_below`] that the project writes to, in `~/sites`.
+const BINDS: [&str; 4] = ["db", "reports", "media/small", "later"];
+
+/// A running project in `~/sites/app`, and a backup that leaves out `../media`. Its service `db` also
+/// has these `mounts`.
+fn site_below(mounts: &str) -> Site {
+    let mut site = Site::new(1);
+    let file = format!(
+        "
+volumes: {{unused: {{name: unused}}}}
+services:
+  db: {{image: plain, volumes: ['~/sites/db:/db', '~/sites/media:/media', {mounts}]}}
+  tool:
+    image: plain
+    profiles: [tools]
+    volumes: ['~/sites/reports:/reports', '~/sites/media/small:/small', '~/sites/later:/later',
+      unused:/unused]
+"
+    );
+    site.put(PI1, "~/sites/app/compose.yaml", &site.expand(&file));
+    site.folder = "sites/app";
+    let write_rows = |bind: &&str| site.put(PI1, &format!("~/sites/{bind}/rows"), "first");
+    let (later, earlier) = BINDS.split_last().unwrap();
+    earlier.iter().for_each(write_rows);
+    site.run("compose up -d");
+    site.run("compose backup --exclude ../media ~/backup");
+    write_rows(later);
+    site
+}
+
+/// Restores a copy into the current folder, and writes to all its binds with `run` and `up`.
+#[track_caller]
+fn assert_copy_has_its_own_binds(site: &Site) {
+    site.run("compose -p other restore --force ~/backup");
+    let write = "sh -c 'echo copy | tee /reports/rows /small/rows /later/rows'";
+    site.run(&format!("compose -p other run --rm -T tool {write}"));
+    site.run("compose -p other --profile tools up -d");
+    site.run(&format!("compose -p other exec -T tool {write}"));
+    site.run("compose -p other exec -T db sh -c 'echo copy >/db/rows'");
+    for bind in BINDS {
+        let rows = fs::read_to_string(site.path(PI1, &format!("~/sites/{bind}/rows")));
+        assert_eq!(rows.unwrap(), "first", "{bind}");
+    }
+    site.fails("volume inspect unused");
+}
+
+#[test]
+fn a_copy_writes_to_no_bind_below_one_that_the_backup_has_left_out() {
+    let mut site = site_below("'~/sites:/sites'");
+    change_to(&mut site, "try");
+    assert_copy_has_its_own_binds(&site);
+}
+
+#[test]
+fn a_copy_inside_a_bind_of_the_original_writes_to_none_of_the_others() {
+    let mut site = site_below("'~/sites:/sites'");
+    change_to(&mut site, "sites/try");
+    let refusal = site.fails("compose -p other restore --force ~/backup");
+    site.run("compose -p app stop");
+    assert_copy_has_its_own_binds(&site);
+    assert_has(&refusal, &[&site.expand("or restore into a directory outside ~/sites")]);
+}
+
+#[test]
+fn a_copy_writes_to_no_bind_that_the_original_has_first_used_after_the_backup() {
+    let mut site = site_below("");
+    change_to(&mut site, "try");
+    assert_copy_has_its_own_binds(&site);
+}
+
 #[test]
 fn a_rehearsal_leaves_the_claims_and_the_standby_of_an_original_on_another_node() {
     let mut site = Site::with_all_kinds(2);

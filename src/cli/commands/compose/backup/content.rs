@@ -298,10 +298,7 @@ pub(super) fn targets_of(specs: &[&ServiceSpec], name: &str) -> Vec<String> {
 }
 
 /// The mounts of this type in the file, including those of inactive profiles.
-pub(super) fn file_mounts<'a>(
-    project: &'a Project,
-    kind: &'a str,
-) -> impl Iterator<Item = &'a Node> {
+fn file_mounts<'a>(project: &'a Project, kind: &'a str) -> impl Iterator<Item = &'a Node> {
     let active = project.root.entries_at("services").map(|(_, service)| service);
     let mounts = active.chain(project.inactive.values()).flat_map(|it| it.items_at("volumes"));
     mounts.filter(move |mount| mount.str_at("type") == Some(kind))
@@ -316,6 +313,12 @@ pub(super) fn volume_names(project: &Project) -> impl Iterator<Item = &str> {
 /// The sources of the binds, as the file names them.
 pub(super) fn bind_sources(project: &Project) -> impl Iterator<Item = &str> {
     file_mounts(project, "bind").filter_map(|mount| mount.str_at("source"))
+}
+
+/// The sources of the binds that are not read-only, as the file names them.
+pub(super) fn writable_bind_sources(project: &Project) -> impl Iterator<Item = &str> {
+    let writable = file_mounts(project, "bind").filter(|mount| mount.get("read_only").is_none());
+    writable.filter_map(|mount| mount.str_at("source"))
 }
 
 /// A path as the file names it, or relative to the project's folder, if the path depends on either.

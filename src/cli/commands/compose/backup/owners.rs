@@ -5,15 +5,18 @@
 
 use std::path::Path;
 
+use super::content::{volume_names, writable_bind_sources};
 use crate::base::collections::BTreeSet;
 use crate::cli::client::project::ProjectClient;
 use crate::cli::client::{Client, data};
 use crate::cli::deploy::cluster::Cluster;
 use crate::cli::deploy::spec::stack_of;
 use crate::cli::error::CliError;
+use crate::compose::project::{Project, resolve_path};
 use crate::model::engine::project::ProjectFolder;
 use crate::model::engine::project_backup::Manifest;
 use crate::model::engine::volume::ClusterVolume;
+use crate::model::host_path::may_hold_data;
 use crate::model::local_data::{contains, overlaps};
 
 /// A volume or a path of another project.
@@ -44,9 +47,11 @@ pub(super) struct Owners {
 }
 
 impl Owners {
+    /// `original_data` is the result of [`original_data`].
     pub(super) fn fetch(
         project: &str,
         manifest: &Manifest,
+        original_data: &[String],
         cluster: &Cluster,
         client: &Client,
     ) -> Result<Self, CliError> {
@@ -66,8 +71,7 @@ impl Owners {
             let folders = folders_of(other)?;
             if *other == manifest.project && (deployed.contains(other) || !folders.is_empty()) {
                 owners.has_original = true;
-                let saved = manifest.data.iter().map(|data| &data.archive.name);
-                for name in saved.chain(manifest.left_out.iter().map(|data| &data.name)) {
+                for name in original_data {
                     owners.add(name, format!("project {other}"), true);
                 }
             }
@@ -103,6 +107,25 @@ impl Owners {
     pub(super) fn is_own_folder(&self, directory: &Path) -> bool {
         self.own_folders.iter().any(|folder| Path::new(&folder.path) == directory)
     }
+}
+
+/// The volumes and paths of the backup's project. Its `file` adds those that were still empty at the
+/// time of the backup. `directory` is that of the restore.
+pub(super) fn original_data(
+    manifest: &Manifest,
+    file: Option<&Project>,
+    directory: &Path,
+) -> Vec<String> {
+    let mut names = Vec::from_iter(manifest.data.iter().map(|data| data.archive.name.clone()));
+    names.extend(manifest.left_out.iter().map(|data| data.name.clone()));
+    let Some(file) = file else { return names };
+    names.extend(volume_names(file).map(str::to_owned));
+    let (folder, home) = (Path::new(&manifest.folder), file.environment.get("HOME"));
+    let paths = writable_bind_sources(file).map(|source| resolve_path(folder, home, source));
+    // A source such as `${PWD}/data` has been resolved for the restore, and is not the original's.
+    let paths = paths.filter(|path| !path.starts_with(directory));
+    names.extend(paths.map(|path| path.display().to_string()).filter(|path| may_hold_data(path)));
+    names
 }
 
 pub(super) fn copies(cluster: &Cluster) -> impl Iterator<Item = &ClusterVolume> {

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::files::Staged;
 use super::folder::BackupFolder;
 use super::overrides::Overrides;
-use super::owners::{Owners, copies};
+use super::owners::{Owners, copies, original_data};
 use super::restored_images::RestoredImages;
 use super::targets::{Import, NodeView, Redirect, Targets, real_name};
 use super::{failed, require_local, warn};
@@ -72,6 +72,8 @@ pub(in crate::cli::commands::compose) fn run(
     let file = staged.load(&manifest.options, files.name.as_deref());
     let name = file.as_ref().and_then(name_of).or(files.name.as_deref());
     let name = name.unwrap_or(&manifest.project);
+    let original = staged.load(&manifest.options, Some(&manifest.project));
+    let original_data = original_data(&manifest, original.as_ref(), &directory);
     let cluster = Cluster::fetch(&client, name)?;
     let local = cluster.node(&client.brief_info()?.swarm.node_id);
     let targets = Targets {
@@ -79,7 +81,8 @@ pub(in crate::cli::commands::compose) fn run(
         directory: &directory,
         manifest: &manifest,
         file: file.as_ref(),
-        owners: &Owners::fetch(name, &manifest, &cluster, &client)?,
+        original: original.as_ref(),
+        owners: &Owners::fetch(name, &manifest, &original_data, &cluster, &client)?,
         cluster: &cluster,
         local: local.ok_or_else(|| plain("this node is not in the swarm"))?,
         client: &client,
@@ -87,15 +90,7 @@ pub(in crate::cli::commands::compose) fn run(
     check_name(&targets, &backup)?;
     let plan = plan(&targets, &mut staged, &backup, files.name.is_some())?;
     warn_of_privileges(&manifest, &backup, ctx)?;
-    if !plan.questions.is_empty() {
-        let lines = Vec::from_iter(plan.questions.iter().map(|line| escape::single_line(line)));
-        let text = format!(
-            "This restores project {name} as it was at {}:\n  {}",
-            escape::single_line(&manifest.created),
-            lines.join("\n  ")
-        );
-        ask(&text, args.force, ctx)?;
-    }
+    confirm(&targets, &plan.questions, args.force, ctx)?;
     let images = RestoredImages::new(&targets)?;
     let project = ProjectClient::new(&client, name, &[]);
     project.change(&ProjectChange {
@@ -116,6 +111,26 @@ pub(in crate::cli::commands::compose) fn run(
     explain_backup(&manifest, ctx)?;
     images.check_available(&plan.command, ctx)?;
     ctx.print_line(&format!("Restored project {name}. Start it with '{} up -d'.", plan.command))
+}
+
+/// Asks if there are any `questions`, and fails unless the user agrees.
+fn confirm(
+    targets: &Targets<'_>,
+    questions: &[String],
+    force: bool,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    if questions.is_empty() {
+        return Ok(());
+    }
+    let lines = Vec::from_iter(questions.iter().map(|line| escape::single_line(line)));
+    let text = format!(
+        "This restores project {} as it was at {}:\n  {}",
+        targets.project,
+        escape::single_line(&targets.manifest.created),
+        lines.join("\n  ")
+    );
+    ask(&text, force, ctx)
 }
 
 /// Says what the backup lacks, and how the restored project differs from the one that was saved.
@@ -183,7 +198,7 @@ fn plan<'a>(
     // The folder may have new files now.
     staged.compare(manifest, file, &backup.path)?;
     check_folder(targets, staged, &targets.view(targets.local, staged))?;
-    check_unused(&imports, targets.cluster)?;
+    check_unused(&imports, targets)?;
     let configuration = changed_configuration(targets, staged, &imports);
 
     let mut questions = Vec::from_iter(
@@ -252,17 +267,22 @@ fn check_folder(
     Ok(())
 }
 
-fn check_unused(imports: &[Import<'_>], cluster: &Cluster) -> Result<(), CliError> {
+fn check_unused(imports: &[Import<'_>], targets: &Targets<'_>) -> Result<(), CliError> {
+    let Targets { cluster, directory, .. } = targets;
+    let is_active = |user: &&String| cluster.service(user).is_some_and(|it| !it.spec.stopped);
     for Import { name, real_name, node, .. } in imports {
         let used = copies(cluster).filter(|copy| {
             copy.node_id == node.id && [name, real_name].iter().any(|it| overlaps(&copy.name, it))
         });
-        if let Some(user) = used
-            .flat_map(|copy| &copy.services)
-            .find(|user| cluster.service(user).is_some_and(|service| !service.spec.stopped))
-        {
+        for ClusterVolume { name: mount, services, .. } in used {
+            let Some(user) = services.iter().find(is_active) else { continue };
+            let other_way = if directory.starts_with(mount) {
+                format!(", or restore into a directory outside {mount}")
+            } else {
+                String::new()
+            };
             return Err(plain(format!(
-                "service {user} uses {name}, so nothing was changed: stop it first"
+                "service {user} uses {name}, so nothing was changed: stop it first{other_way}"
             )));
         }
     }

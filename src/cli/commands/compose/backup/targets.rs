@@ -9,6 +9,7 @@
 
 use std::path::Path;
 
+use super::content::bind_sources;
 use super::files::Staged;
 use super::owners::{Foreign, Owners};
 use crate::base::collections::BTreeMap;
@@ -52,6 +53,8 @@ pub(super) struct Targets<'a> {
     pub manifest: &'a Manifest,
     /// The project under its new name.
     pub file: Option<&'a Project>,
+    /// The project under the name that it has in the backup.
+    pub original: Option<&'a Project>,
     pub owners: &'a Owners,
     pub cluster: &'a Cluster,
     pub local: &'a Node,
@@ -70,13 +73,12 @@ pub(super) struct NodeView<'a> {
 
 impl<'a> Targets<'a> {
     pub(super) fn place(&self, staged: &Staged) -> Result<Vec<Import<'a>>, CliError> {
-        let original = staged.load(&self.manifest.options, Some(&self.manifest.project));
         let named = self
             .manifest
             .data
             .iter()
             .filter(|saved| !staged.has_linked_file(saved))
-            .map(|saved| (saved, self.name_of(saved, original.as_ref(), staged)));
+            .map(|saved| (saved, self.name_of(saved, staged)));
         let named = Vec::from_iter(named);
         let mut views = BTreeMap::new();
         let mut imports = Vec::new();
@@ -107,18 +109,18 @@ impl<'a> Targets<'a> {
     }
 
     /// The name that the project's files give the data in the new directory.
-    fn name_of(&self, saved: &SavedData, original: Option<&Project>, staged: &Staged) -> String {
+    fn name_of(&self, saved: &SavedData, staged: &Staged) -> String {
         let name = &saved.archive.name;
         let relative = staged.outside_file(saved).and_then(|file| file.relative.as_deref());
         let source = Some(saved.source.as_str()).filter(|source| !source.is_empty()).or(relative);
         if let Some(source) = source {
-            return self.bind_path(source);
+            return self.moved_with_folder(source).unwrap_or_else(|| self.bind_path(source));
         }
         if is_bind(name) {
             return clean(Path::new(name)).display().to_string();
         }
         let in_file = || {
-            let key = volume_key(original?, name)?;
+            let key = volume_key(self.original?, name)?;
             self.file?.root.get("volumes")?.get(key)?.str_at("name").map(str::to_owned)
         };
         let prefixed = || {
@@ -126,6 +128,14 @@ impl<'a> Targets<'a> {
             Some(format!("{}_{rest}", self.project))
         };
         in_file().or_else(prefixed).unwrap_or_else(|| name.clone())
+    }
+
+    /// The new path of a source such as `${PWD}/data`, which the backup has as an absolute path.
+    fn moved_with_folder(&self, source: &str) -> Option<String> {
+        let inner = Path::new(source).strip_prefix(&self.manifest.folder).ok()?;
+        let moved = clean(&self.directory.join(inner)).display().to_string();
+        let mounted = Vec::from_iter(bind_sources(self.file?).map(|it| self.bind_path(it)));
+        (mounted.contains(&moved) && !mounted.contains(&self.bind_path(source))).then_some(moved)
     }
 
     /// The absolute path of a bind source as the Compose file has it.

@@ -4,7 +4,7 @@
 //! The backup saves the project's own volumes. Any other data may be large and belong to a service
 //! that has never run, so the backup names it, and saves it with `--include`.
 
-use super::content::{file_mounts, volume_names};
+use super::content::{volume_names, writable_bind_sources};
 use crate::base::escape;
 use crate::cli::args::compose_data::Backup as Args;
 use crate::cli::client::{data, encode};
@@ -71,8 +71,7 @@ pub(super) fn add(
 
 /// The file's volumes and writable binds that `state` does not mention.
 fn candidates(file: &Project, state: &ProjectState) -> Vec<String> {
-    let writable = file_mounts(file, "bind").filter(|mount| mount.get("read_only").is_none());
-    let paths = writable.filter_map(|mount| Some(file.resolve(mount.str_at("source")?)));
+    let paths = writable_bind_sources(file).map(|source| file.resolve(source));
     let paths = paths.filter(|path| !file.directory.starts_with(path));
     let mut names = Vec::from_iter(paths.map(|path| path.display().to_string()));
     names.retain(|path| may_hold_data(path));
