@@ -289,3 +289,36 @@ fn the_claim_of_a_removed_service_around_the_folder_does_not_stop_a_restore() {
     site.run(RESTORE);
     assert_eq!(fs::read_to_string(site.path(PI1, "~/try/data/rows")).unwrap(), "first");
 }
+
+#[test]
+fn a_bind_that_a_link_leads_out_of_another_bind_is_saved() {
+    for outer in [".", "./data"] {
+        let mut site = Site::new(1);
+        site.put(PI1, "~/disk/rows", "first");
+        site.put(PI1, "~/app/data/photo", "first");
+        symlink(site.expand("~/disk"), site.path(PI1, "~/app/data/db")).unwrap();
+        site.compose_file(&[format!(
+            "db: image: plain, volumes: ['{outer}:/app', './data/db:/db']"
+        )]);
+        site.run("compose up -d");
+        site.run(BACKUP);
+        site.run(BACKUP);
+        site.put(PI1, "~/disk/rows", "second");
+        change_to(&mut site, "try");
+        if outer == "./data" {
+            // The link arrives with the first archive.
+            assert_has(&site.fails(RESTORE), &["now leads to", "run it again"]);
+        }
+        site.run(RESTORE);
+        site.run("compose up -d");
+        assert_eq!(site.read("db", "/db/rows"), "first", "{outer}");
+        site.run("compose exec -T db sh -c 'printf copy >/db/rows'");
+        site.run("compose down");
+        assert_eq!(fs::read_to_string(site.path(PI1, "~/disk/rows")).unwrap(), "second");
+
+        site.folder = "app";
+        site.run("compose down");
+        site.run(RESTORE);
+        assert_eq!(fs::read_to_string(site.path(PI1, "~/disk/rows")).unwrap(), "first");
+    }
+}

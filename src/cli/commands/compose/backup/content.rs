@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::targets::real_name;
 use crate::archive::{Backup, find_directories, mounts};
 use crate::cli::args::compose_data::Backup as Args;
 use crate::cli::client::{Client, data, encode};
@@ -221,8 +222,6 @@ impl Content {
         {
             self.leave_out(&parent, "it contains the project's folder");
         }
-        let all = names.clone();
-        names.retain(|name| all.iter().all(|outer| outer == name || !contains(outer, name)));
         if let Some(inner) =
             self.left_out.iter().find(|it| names.iter().any(|outer| contains(outer, &it.name)))
         {
@@ -235,6 +234,7 @@ impl Content {
             return Err(plain(format!("{}. To save the rest, add --exclude", group.problem)));
         }
         let client = client.on_node(&group.node_id);
+        let mut names = without_nested(names, &client)?;
         for name in Vec::from_iter(names.extract_if(.., |it| group.with_options.contains(it))) {
             self.leave_out(&name, "it has driver options, so skep does not store its data");
         }
@@ -261,6 +261,26 @@ impl Content {
         self.exports.extend(Some(export).filter(|it| !it.names.is_empty()));
         Ok(names)
     }
+}
+
+/// Removes the binds that the archive of another one has. A bind that a symbolic link leads out of the
+/// other stays, and follows it, because a restore has to bring the link first.
+fn without_nested(names: Vec<String>, node: &Client) -> Result<Vec<String>, CliError> {
+    let is_below = |inner: &str, outer: &str| inner != outer && contains(outer, inner);
+    let (mut nested, mut kept): (Vec<_>, Vec<_>) =
+        names.iter().cloned().partition(|name| names.iter().any(|outer| is_below(name, outer)));
+    nested.sort();
+    for name in nested {
+        let real = real_name(node, &name)?;
+        let mut is_saved = false;
+        for outer in kept.iter().filter(|outer| is_below(&name, outer)) {
+            is_saved |= contains(&real_name(node, outer)?, &real);
+        }
+        if !is_saved {
+            kept.push(name);
+        }
+    }
+    Ok(kept)
 }
 
 /// A path, and the outdated copies that skep has set aside beside it.
