@@ -18,7 +18,7 @@ use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::volume::DataStatus;
 use crate::model::local_data::{LABEL_IMAGE, contains};
 use crate::model::standby::READ_ONLY_BYTES_MAX;
-use crate::model::volume::argument;
+use crate::model::volume::{argument, is_bind};
 
 /// Data of one node that is exported at one instant.
 pub(super) struct Export {
@@ -203,6 +203,17 @@ impl Content {
         }
     }
 
+    /// The managers list a volume for a moment after `volume rm` has returned. It does not count as
+    /// left out, so the backup still refuses to replace a previous one that has it.
+    fn drop_removed_volumes(&mut self, names: &mut Vec<String>, node: &Client, host: &str) {
+        let is_removed = |name: &mut String| {
+            let status = || node.get::<DataStatus>(&format!("/skep/data?name={}", encode(name)));
+            !is_bind(name) && status().is_ok_and(|status| !status.exists)
+        };
+        let removed = names.extract_if(.., is_removed);
+        self.warnings.extend(removed.map(|name| format!("{host} no longer has volume {name}")));
+    }
+
     /// Returns the names that it has added.
     fn add_group(
         &mut self,
@@ -237,6 +248,9 @@ impl Content {
         let mut names = without_nested(names, &client)?;
         for name in Vec::from_iter(names.extract_if(.., |it| group.with_options.contains(it))) {
             self.leave_out(&name, "it has driver options, so skep does not store its data");
+        }
+        if group.services.is_empty() {
+            self.drop_removed_volumes(&mut names, &client, &group.node_name);
         }
         if names.is_empty() {
             return Ok(names);
