@@ -1,4 +1,4 @@
-//! Tells the user of `compose move` what happens to the configuration that the target already has.
+//! Describes what `compose move` does with the configuration that the target node already has.
 //!
 //! The target makes the same comparison when it publishes the copy.
 
