@@ -196,7 +196,7 @@ impl ReferenceState {
                         self.tasks.remove(&task.id);
                     }
                     self.invariant_states_only_move_forward(task);
-                    self.invariant_a_healthy_cluster_has_its_data(task);
+                    self.invariant_a_healthy_cluster_has_its_data(task, &before);
                     self.invariant_addresses_are_unique(task, &before);
                     self.invariant_one_desired_per_slot(task, unstable);
                     self.invariant_move_improves_spread(task, &before, unstable);
@@ -245,10 +245,12 @@ impl ReferenceState {
         }
     }
 
-    /// A task that is stopped for its data has a successor that waits with such an error.
-    fn invariant_a_healthy_cluster_has_its_data(&self, task: &Task) {
+    /// A task that is stopped for its data has a successor that waits with such an error. A slow
+    /// start of a task that was already replaced may also find that its data has left.
+    fn invariant_a_healthy_cluster_has_its_data(&self, task: &Task, before: &Store) {
         let err = &task.status.err;
-        let is_expected = self.may_lose_data || !names_a_remedy(err);
+        let was_replaced = before.task(task.id).is_some_and(|it| it.desired > TaskState::Running);
+        let is_expected = self.may_lose_data || was_replaced || !names_a_remedy(err);
         assert!(is_expected, "invariant_a_healthy_cluster_has_its_data: {} {err}", task.id);
     }
 

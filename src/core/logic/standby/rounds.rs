@@ -228,6 +228,19 @@ impl Rounds {
         self.fetched.values().find_map(|fetch| fetch.problem.clone())
     }
 
+    /// Whether the copy lacks more writes than its maximum age allows.
+    pub(super) fn is_old(
+        &self,
+        record: &Standby,
+        failed_since: Option<Time>,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let max_age = record.settings.max_age();
+        let allowed = if self.last.is_some() { max_age } else { max_age.min(FIRST_ROUND_TIMEOUT) };
+        let limit = self.copied_at + allowed;
+        failed_since.map_or_else(|| cx.is_due(limit), |since| since >= limit)
+    }
+
     /// What the record should say. The holder has written nothing after `failed_since`.
     pub(super) fn copied(
         &mut self,
@@ -238,10 +251,7 @@ impl Rounds {
         cx: &mut Context<'_>,
     ) -> Copied {
         let mut copied = self.last.as_ref().map_or(&record.copied, |it| &it.0).clone();
-        let max_age = record.settings.max_age();
-        let allowed = if self.last.is_some() { max_age } else { max_age.min(FIRST_ROUND_TIMEOUT) };
-        let limit = self.copied_at + allowed;
-        let is_old = failed_since.map_or_else(|| cx.is_due(limit), |since| since >= limit);
+        let is_old = self.is_old(record, failed_since, cx);
         copied.freshness = match (&self.last, record.copied.freshness) {
             (None, Freshness::Incomplete) => Freshness::Incomplete,
             _ if is_old

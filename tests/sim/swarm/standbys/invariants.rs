@@ -105,6 +105,8 @@ impl World {
         if self.is_read_only(self.machines[machine].id) || self.is_group_released(index) {
             return;
         }
+        // A sole manager with a full disk keeps its sessions, but can record nothing.
+        let is_blocked = self.machines.iter().any(|it| it.serves_sessions() && it.disk.full);
         let (host, group) = (&mut self.machines[machine], &mut self.standbys.groups[index]);
         let is_holder = group.holder == Some(host.id);
         for name in GROUPS[index] {
@@ -119,7 +121,7 @@ impl World {
             group.content.push(write);
             let tick = self.now.0 / TICK.0;
             let is_new = std::mem::replace(&mut group.last_tick, tick) != tick;
-            group.active_ticks += u64::from(is_new && host.has_session());
+            group.active_ticks += u64::from(is_new && host.has_session() && !is_blocked);
         }
     }
 

@@ -509,7 +509,16 @@ impl Tracker {
     }
 
     fn abort(&mut self, kind: FailureKind, error: String, cx: &mut Context<'_>) {
-        self.propose(StandbyCommand::Abort { step: self.record.step, error, kind }, cx);
+        let step = self.record.step;
+        // The copy has aged while the phase ran, and must not look current when it ends.
+        if matches!(self.record.phase, Phase::Verifying | Phase::Stopping(_))
+            && self.record.copied.freshness == Freshness::Current
+            && self.rounds.is_old(&self.record, self.health.failed_since(), cx)
+        {
+            let copied = Copied { freshness: Freshness::Behind, ..self.record.copied.clone() };
+            self.propose(StandbyCommand::Update { step, copied }, cx);
+        }
+        self.propose(StandbyCommand::Abort { step, error, kind }, cx);
     }
 
     fn propose(&mut self, command: StandbyCommand, cx: &mut Context<'_>) {
