@@ -2,6 +2,7 @@
 
 pub(super) use crate::base::io_error::ignore_not_found;
 use crate::model::host_error::{ErrorKind, HostError};
+use crate::model::volume::argument;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -68,7 +69,7 @@ pub enum RuntimeError {
     #[error("{0}")]
     Unavailable(String),
     /// The source of a mount is below a mount point in fstab that is not mounted.
-    #[error("waiting for {} to be mounted: it is in /etc/fstab and holds {}", .point.display(), .path.display())]
+    #[error("waiting for {} to be mounted: it is in /etc/fstab and holds {}. Connect its disk, and run 'mount {}' on that node", .point.display(), .path.display(), argument(&.point.to_string_lossy()))]
     NotMounted {
         /// The mount point.
         point: PathBuf,
