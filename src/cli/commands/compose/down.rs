@@ -25,6 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let images = images(&ctx.client, project, args.rmi.as_deref())?;
+    let is_restored = !images.is_empty() && project.client(&ctx.client).state()?.is_restored;
     let remove_orphans = args.remove_orphans
         || project.file.iter().any(|it| is_enabled(&it.environment, "COMPOSE_REMOVE_ORPHANS"));
     let mut removed = Vec::new();
@@ -61,27 +62,36 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
             ignore_not_found(ctx.client.delete(&cluster::record_path(&project.name)))?;
         }
     }
-    let images = without_shared(images, &project.name, ctx)?;
+    let images = without_shared(images, &project.name, is_restored, ctx)?;
     remove_images(ctx, &images)
 }
 
 /// Leaves out the images of other projects' services. A node refuses only to remove the image of a
-/// container, but a service may need its image on any node.
+/// container, but a service may need its image on any node. For a restored project, the services of
+/// projects that are down count too, because one of them may be its original.
 fn without_shared(
     mut names: BTreeSet<String>,
     project: &str,
+    is_restored: bool,
     ctx: &mut Context,
 ) -> Result<BTreeSet<String>, CliError> {
     if names.is_empty() {
         return Ok(names);
     }
-    let mut others: Vec<Service> = ctx.client.get("/services")?;
-    others.retain(|service| stack_of(&service.spec.labels) != Some(project));
+    let services: Vec<Service> = ctx.client.get("/services")?;
+    let mut others = Vec::from_iter(services.into_iter().map(|service| service.spec));
+    others.retain(|spec| stack_of(&spec.labels) != Some(project));
+    if is_restored {
+        let projects: Vec<String> = ctx.client.get("/skep/project-files")?;
+        for other in projects.iter().filter(|other| *other != project) {
+            others.extend(cluster::removed_services(&ctx.client, other)?);
+        }
+    }
     for other in &others {
-        let Some(tag) = tag_of(image_of(&other.spec)) else { continue };
+        let Some(tag) = tag_of(image_of(other)) else { continue };
         let is_shared = |name: &String| tag_of(name).is_some_and(|own| own == tag);
         if let Some(name) = names.iter().find(|name| is_shared(name)) {
-            ctx.print_line(&format!("Keeping image {name}: service {} uses it", other.spec.name))?;
+            ctx.print_line(&format!("Keeping image {name}: service {} uses it", other.name))?;
         }
         names.retain(|name| !is_shared(name));
     }

@@ -86,6 +86,24 @@ fn a_rehearsal_leaves_the_tag_of_a_loaded_image() {
 }
 
 #[test]
+fn the_end_of_a_rehearsal_leaves_the_image_of_an_original_that_is_down() {
+    let mut site = Site::new(1);
+    write_file(&site, "image: myapp, pull_policy: never");
+    load(&site, 1);
+    site.run("compose up -d");
+    site.run("compose backup ../backup");
+    site.run("compose down");
+    fs::create_dir(site.path(PI1, "~/trial")).unwrap();
+    site.folder = "trial";
+    site.run("compose restore ../backup");
+    site.run("compose up -d");
+    assert_has(&site.run("compose down --volumes --rmi all").err, &["Keeping image myapp"]);
+    site.folder = "app";
+    site.run("compose up -d");
+    assert_version(&site, 1);
+}
+
+#[test]
 fn a_rehearsal_leaves_the_tag_of_a_pulled_image() {
     let mut site = Site::new(1);
     let _registry = Registry::start(site.node());
