@@ -8,7 +8,9 @@
 //! files. A start on only hidden files therefore changes only the suffix, which counts only for a copy
 //! that has visible files.
 //!
-//! Data that has never been empty has no origin, and neither has data on a file system without
+//! A standby copy that is promoted with missing files gets a new origin too, which says so.
+//!
+//! Other data that has never been empty has no origin, and neither has data on a file system without
 //! `trusted.*` attributes.
 
 use std::fs;
@@ -24,6 +26,9 @@ use super::reader::{Kind, TarStream};
 
 /// Containers can neither read nor set a `trusted.*` attribute.
 const XATTR: &str = "trusted.skep.origin";
+
+/// Begins the origin of a standby copy that was promoted although it was damaged.
+const DAMAGED_PREFIX: &str = "damaged-";
 
 /// The most directories that a search for files reads. A tree with more counts as having files.
 const DIRECTORIES_MAX: usize = 256;
@@ -117,6 +122,10 @@ impl Summary {
         Ok(summary)
     }
 
+    pub(crate) fn is_from_damaged_copy(&self) -> bool {
+        self.origin.starts_with(DAMAGED_PREFIX)
+    }
+
     /// Whether a service has not started afresh between this copy and the `later` one.
     pub(crate) fn has_origin_of(&self, later: &Self) -> bool {
         if self.files == Files::Visible {
@@ -150,6 +159,14 @@ pub(crate) fn renew_if_empty(path: &Path) -> io::Result<()> {
         Files::OnlyHidden => format!("{}.{:016x}", without_suffix(&get(path)), getrandom::u64()?),
     };
     set(path, &origin)
+}
+
+/// Gives a damaged standby copy a new origin, so that it does not replace a backup of the whole data.
+///
+/// # Errors
+/// As for [`set`].
+pub(crate) fn mark_damaged(path: &Path) -> io::Result<()> {
+    set(path, &format!("{DAMAGED_PREFIX}{:016x}", getrandom::u64()?))
 }
 
 /// The origin of the data at `path`, or an empty string.

@@ -14,7 +14,9 @@ use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 
 use super::{Replica, State, create_dir};
+use crate::archive::origin;
 use crate::base::collections::BTreeMap;
+use crate::base::io_error::if_exists;
 use crate::host::os::tree::remove_tree;
 use crate::host::transfer::PassError;
 use crate::host::transfer::rounds::{Change, Sink, Tree};
@@ -97,6 +99,9 @@ impl Replica {
         let newest = self.state.points.last().filter(|_| self.state.promotion.is_none());
         let (Some(point), Err(error)) = (newest, self.require_complete()) else { return Ok(()) };
         log::warn!("the user accepts that {error}");
+        for root in point.data.iter().map(|name| self.member_dir(name).join("_data")) {
+            if_exists(origin::mark_damaged(&root)).map_err(self.failed())?;
+        }
         if self.intact_log()?.is_none() {
             let log = self.log(point).directory;
             remove_tree(&log).and_then(|()| create_dir(&log)).map_err(self.failed())?;

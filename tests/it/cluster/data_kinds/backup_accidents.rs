@@ -137,6 +137,78 @@ fn a_shrunken_bind_inside_another_does_not_replace_the_backup() {
     }
 }
 
+#[test]
+fn files_that_the_project_reads_are_protected_like_its_data() {
+    let site = Site::new(1);
+    let files = [("site/photo", "a photo"), ("app.conf", "a setting"), (".env", "KEY=secret")];
+    let write = |(name, text): (&str, &str)| site.put(PI1, &format!("~/app/{name}"), text);
+    files.into_iter().for_each(write);
+    site.compose_file(&[
+        "web: image: plain, volumes: ['./site:/site:ro', './app.conf:/app.conf:ro']",
+    ]);
+    site.run("compose up -d");
+    site.run(BACKUP);
+    for (file, name) in files.into_iter().zip(["./site", "./app.conf", "./.env"]) {
+        match name {
+            "./app.conf" => write((file.0, "")),
+            _ => fs::remove_file(site.path(PI1, &format!("~/app/{}", file.0))).unwrap(),
+        }
+        assert_refused(&site, &[&format!("it has {name}, which")]);
+        write(file);
+        site.run(BACKUP);
+    }
+    let refusal = site.fails("compose backup --exclude ./site ../backup");
+    assert_has(&refusal, &["./site, which is excluded now"]);
+
+    // A deploy shows that the user no longer wants the file.
+    fs::remove_file(site.path(PI1, "~/app/.env")).unwrap();
+    site.run("compose up -d");
+    site.run(BACKUP);
+}
+
+#[test]
+fn a_read_only_bind_stays_in_the_backup_when_it_grows() {
+    let site = Site::new(1);
+    site.put(PI1, "~/app/site/photo", "a photo");
+    site.compose_file(&["web: image: plain, volumes: ['./site:/site:ro']"]);
+    site.run("compose up -d");
+    site.run(BACKUP);
+    let film = fs::File::create(site.path(PI1, "~/app/site/film")).unwrap();
+    std::io::copy(&mut std::io::Read::take(std::io::repeat(1), 257 << 20), &mut &film).unwrap();
+    assert_has(&site.run("compose backup ../first").err, &["leaves out ./site"]);
+    let output = site.run(BACKUP);
+    assert!(!output.err.contains("leaves out") && output.out.contains("(27"), "{output:?}");
+
+    // The bind is small enough for the folder's archive again.
+    fs::remove_file(site.path(PI1, "~/app/site/film")).unwrap();
+    assert_has(&site.fails(BACKUP), &["./site, which has shrunk"]);
+}
+
+#[test]
+fn a_small_database_that_is_deleted_does_not_replace_the_backup() {
+    let site = site_with_existing_data(&"row\n".repeat(5_000));
+    site.put(PI1, "~/app/data/log", "a line");
+    site.run(BACKUP);
+    fs::remove_file(site.path(PI1, "~/app/data/rows")).unwrap();
+    assert_refused(&site, &["./data, which has shrunk from 20kB to 6B"]);
+}
+
+#[test]
+fn a_damaged_standby_copy_does_not_replace_the_backup() {
+    let site = Site::new(2);
+    site.compose_file(&["db: image: db, volumes: [data:/data]"]);
+    site.run("compose up -d");
+    site.run("compose exec -T db sh -c 'echo text >/data/rows; echo text >/data/gone'");
+    site.run("volume move app_data pi2");
+    site.run("volume standby add app_data");
+    site.run(BACKUP);
+    site.shut_down(PI2);
+    site.copies(PI1, "gone").iter().for_each(|it| fs::remove_file(it).unwrap());
+    site.run("volume promote -f --allow-damaged app_data");
+    site.wait_on("db", PI1);
+    assert_refused(&site, &["which now comes from a damaged standby copy"]);
+}
+
 /// The data has never been empty, so it has no origin, like all data from release 0.9.0.
 fn site_with_existing_data(rows: &str) -> Site {
     let site = Site::new(1);

@@ -146,7 +146,8 @@ fn empty_data_in_the_place_of_dropped_data_does_not_replace_the_backup() {
     for (mount, name) in [("'dta:/data'", "volume dta"), ("'./data:/data'", "./data")] {
         deploy(mount);
         site.run("compose exec -T db sh -c 'printf new >/data/rows'");
-        assert_has(&site.fails(BACKUP), &[&format!("app_data, in whose place {name} has")]);
+        let texts = [&format!("app_data, in whose place {name} has"), "correct the file"];
+        assert_has(&site.fails(BACKUP), &texts);
     }
     deploy("'data:/data'");
     site.run(BACKUP);

@@ -20,6 +20,9 @@ use crate::model::local_data::{LABEL_IMAGE, contains};
 use crate::model::standby::READ_ONLY_BYTES_MAX;
 use crate::model::volume::{argument, is_bind};
 
+/// Why a bind above the folder is left out. The folder itself is still saved.
+const CONTAINS_FOLDER: &str = "it contains the project's folder";
+
 /// Data of one node that is exported at one instant.
 pub(super) struct Export {
     pub client: Client,
@@ -38,7 +41,7 @@ pub(super) struct Content {
     pub skipped: Vec<PathBuf>,
     pub left_out: Vec<LeftOut>,
     /// What `--exclude` names.
-    excluded: Vec<String>,
+    pub excluded: Vec<String>,
     /// The files of the folder that the project reads through a symbolic link.
     pub linked_files: Vec<String>,
     /// The binds whose originals are in the archive of the folder. `up` copies them to their nodes.
@@ -48,17 +51,18 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// `target` is the folder of the backup.
+    /// `target` is the folder of the backup. `kept` is read-only data that is saved at any size.
     pub(super) fn new(
         args: &Args,
         name: &str,
         files: &ProjectFiles,
         state: &ProjectState,
         target: &Path,
+        kept: Vec<String>,
         ctx: &Context,
     ) -> Result<Self, CliError> {
         let folder = files.directory.as_str();
-        let [excluded, included] = [&args.exclude, &args.include]
+        let [excluded, mut included] = [&args.exclude, &args.include]
             .map(|all| Vec::from_iter(all.iter().map(|it| resolve(it, name, state))));
         let data = Vec::from_iter(state.groups.iter().flat_map(|it| &it.data));
         let is_plain = |path: &str| {
@@ -75,6 +79,7 @@ impl Content {
                 "{other:?} is neither a separate mount nor a file of the project's folder: name one of {data:?}"
             )));
         }
+        included.extend(kept);
         let mut content = Self { left_out: state.unclaimed.clone(), ..Self::default() };
         content.left_out.retain(|it| !contains(folder, &it.name));
         excluded.iter().for_each(|name| content.leave_out(name, "it is excluded"));
@@ -160,6 +165,14 @@ impl Content {
         self.saves(name) || self.left_out.iter().any(|left_out| contains(&left_out.name, name))
     }
 
+    /// Whether no archive has this data, on purpose.
+    pub(super) fn leaves_out(&self, name: &str) -> bool {
+        let is_above_folder = |left_out: &LeftOut| left_out.reason == CONTAINS_FOLDER;
+        self.left_out
+            .iter()
+            .any(|it| it.name == name || (contains(&it.name, name) && !is_above_folder(it)))
+    }
+
     pub(super) fn saves(&self, name: &str) -> bool {
         let exported = self.exports.iter().flat_map(|export| &export.names);
         self.is_configuration(name)
@@ -231,7 +244,7 @@ impl Content {
         for parent in
             Vec::from_iter(names.extract_if(.., |name| name != folder && contains(name, folder)))
         {
-            self.leave_out(&parent, "it contains the project's folder");
+            self.leave_out(&parent, CONTAINS_FOLDER);
         }
         if let Some(inner) =
             self.left_out.iter().find(|it| names.iter().any(|outer| contains(outer, &it.name)))

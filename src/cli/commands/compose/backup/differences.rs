@@ -5,12 +5,9 @@
 
 use super::previous::{is_mounted, label};
 use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::Client;
-use crate::cli::deploy::apply::project_files;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::load::{LoadOptions, load_silently};
 use crate::cli::deploy::spec::{is_unnamed, key_of, mounts};
-use crate::cli::error::CliError;
 use crate::compose::project::Project;
 use crate::compose::stack::{Defaults, Stack};
 use crate::compose::translate::translate;
@@ -22,11 +19,10 @@ pub(super) fn find(
     project: &Deployed,
     options: &LoadOptions,
     files: &ProjectFiles,
+    last_deploy: &ProjectFiles,
     state: &ProjectState,
-    client: &Client,
-) -> Result<Vec<String>, CliError> {
-    let last_deploy = project_files::fetch(&project.name, client)?.unwrap_or_default();
-    let mut differences = edited_files(&last_deploy, files);
+) -> Vec<String> {
+    let mut differences = edited_files(last_deploy, files);
     if !last_deploy.shell_variables.is_empty() {
         differences.push(format!(
             "the last deploy took the values of {} from its shell, which no backup saves",
@@ -35,7 +31,7 @@ pub(super) fn find(
     }
     let Some((file, stack)) = load_without_shell(&project.name, options) else {
         differences.push("the saved files need variables of the shell, which no backup has".into());
-        return Ok(differences);
+        return differences;
     };
     let deployed = Vec::from_iter(
         project.services.iter().map(|it| &it.spec).filter(|spec| !spec.kind().is_one_off()),
@@ -53,7 +49,7 @@ pub(super) fn find(
             format!("the project has used {}, but the saved files do not mount it", label(name))
         }));
     }
-    Ok(differences)
+    differences
 }
 
 fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<String> {

@@ -30,6 +30,8 @@ pub(super) struct EarlierFolder {
     source: String,
     path: PathBuf,
     pub bytes: u64,
+    /// It is the folder of the previous backup, and not one that this has kept.
+    pub is_last: bool,
     /// Its files that the project's folder lacks.
     missing: Missing,
 }
@@ -58,7 +60,8 @@ impl EarlierFolder {
         let inspect = |archive: &Archive, source: String| {
             let path = backup.path_of(archive);
             let missing = find_missing(&path, folder, &source, &ignored)?;
-            (missing.count > 0).then_some(Self { source, path, bytes: archive.bytes, missing })
+            let (bytes, is_last) = (archive.bytes, archive.file == previous.files.file);
+            (missing.count > 0).then_some(Self { source, path, bytes, is_last, missing })
         };
         let kept = previous.data.iter().filter(|saved| saved.is_earlier_folder);
         let mut found =

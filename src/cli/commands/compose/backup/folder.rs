@@ -91,6 +91,12 @@ impl BackupFolder {
         Ok((Self { path, lock, directory, is_new: false, count: 0 }, manifest))
     }
 
+    /// The backup in a folder, if it has a readable one. [`Self::create`] reports the errors.
+    pub(super) fn peek(path: &Path) -> Option<(Self, Manifest)> {
+        let (folder, manifest) = Self::lock(path.to_owned()).ok()?;
+        Some((folder, manifest?))
+    }
+
     /// Opens a backup, and verifies all its archives.
     pub(super) fn open(name: &str) -> Result<(Self, Manifest), CliError> {
         let (folder, manifest) = Self::lock(absolute(name)?)?;

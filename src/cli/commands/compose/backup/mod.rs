@@ -6,6 +6,7 @@
 //! content          decides what a backup contains
 //! unclaimed        finds the file's data that no service claims
 //! previous         refuses to replace a backup after an accident
+//! archived         compares the copies of some data in two backups
 //! earlier          keeps the files that a new folder lacks
 //! differences      compares the saved files with the deployed services
 //! stop             stops and starts the services for `--stop`
@@ -22,6 +23,7 @@
 //! **Invariant:** the previous backup stays whole until one rename has published the new manifest. A
 //! restore changes nothing until every archive is verified, and `up` refuses until it has ended.
 
+mod archived;
 mod content;
 mod differences;
 mod earlier;

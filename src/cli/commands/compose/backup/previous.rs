@@ -3,22 +3,17 @@
 //! The checks compare the project with the previous backup, and store nothing. A refusal therefore
 //! holds until the user restores that backup, or replaces it with `--replace`.
 //!
-//! New data that has taken the mount point of dropped data is compared with that data.
-//!
-//! `archive::origin` identifies data that a service has recreated. Data also counts as lost if it
-//! has become empty or much smaller, or if it has no origin and is on another cluster without a restore.
+//! New data that has taken the mount point of dropped data is compared with that data. Data without an
+//! origin counts as lost if it is on another cluster without a restore.
 
-use std::fs::File;
-use std::io::BufReader;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::archived::{ArchivedCopy, Comparison};
 use super::content::{Content, bind_sources, volume_names};
 use super::folder::BackupFolder;
-use crate::archive::for_each_file;
-use crate::archive::origin::{Files, Summary};
+use crate::base::collections::BTreeSet;
 use crate::base::escape;
-use crate::base::units::human_size_3;
 use crate::cli::args::compose_data::Backup as Args;
 use crate::cli::deploy::deployed::Deployed;
 use crate::cli::deploy::spec::key_of;
@@ -31,49 +26,32 @@ use crate::model::engine::service::ServiceSpec;
 use crate::model::local_data::parse_volume_name;
 use crate::model::volume::{argument, is_bind};
 
-/// Data counts as lost if its archive has shrunk by this factor.
-const SHRINK_FACTOR: u64 = 10;
-
-/// About what an archive needs for its root and its trailer, and for the headers of each file. They
-/// keep a few kilobytes of data from counting as shrunk.
-const ARCHIVE_OVERHEAD_BYTES: u64 = 3 << 10;
-const FILE_OVERHEAD_BYTES: u64 = 2 << 10;
-
 /// The backup that a new one would replace.
 pub(super) struct Previous {
     manifest: Manifest,
     data: Vec<SavedCopy>,
+    /// The present path of the project's folder, and its archive. `None` if the folder is data, or if
+    /// the new backup keeps that archive.
+    folder: Option<(String, ArchivedCopy)>,
 }
 
 /// The previous backup's archive of a volume, a bind source, or a folder that is data itself.
 struct SavedCopy {
     /// The name that the data has now. A restore may have put the folder at another path.
     name: String,
-    path: PathBuf,
-    bytes: u64,
+    copy: ArchivedCopy,
     /// Where services wrote to it.
     targets: Vec<String>,
 }
 
-/// Returns nothing for an archive that is missing or damaged, so that a new backup can replace it.
-fn summarize(archive: &Path, inner: &Path) -> Option<Summary> {
-    Summary::read(&mut BufReader::new(File::open(archive).ok()?), inner).ok()
-}
-
-/// Estimates the size that an archive of the bind at `inner` alone would have.
-fn inner_bytes(archive: &Path, inner: &Path) -> Option<u64> {
-    let mut bytes = ARCHIVE_OVERHEAD_BYTES;
-    let listed = for_each_file(File::open(archive).ok()?, &mut |path, entry| {
-        if path.starts_with(inner) {
-            bytes = bytes.saturating_add(FILE_OVERHEAD_BYTES).saturating_add(entry.size);
-        }
-    });
-    listed.ok().map(|()| bytes)
-}
-
-fn shrinkage(old_bytes: u64, bytes: u64) -> Option<String> {
-    let [from, to] = [old_bytes, bytes].map(human_size_3);
-    (bytes < old_bytes / SHRINK_FACTOR).then(|| format!("has shrunk from {from} to {to}"))
+/// The read-only data that the backup in `target` has. It stays in the backup however large it gets.
+pub(super) fn saved_read_only(target: &Path, file: &Project, state: &ProjectState) -> Vec<String> {
+    let Some((folder, manifest)) = BackupFolder::peek(target) else { return Vec::new() };
+    let names = Vec::from_iter(state.groups.iter().flat_map(|group| &group.read_only));
+    let previous =
+        Previous::new(manifest, &folder, file, &|name| names.iter().any(|it| *it == name));
+    let is_saved = |name: &&String| previous.find(name).is_some_and(|copy| copy.has_files());
+    names.into_iter().filter(is_saved).cloned().collect()
 }
 
 /// Says that the data may be half migrated. `specs` includes the services of a project that is down.
@@ -83,32 +61,47 @@ pub(super) fn unfinished_update(specs: &[&ServiceSpec]) -> Option<String> {
 }
 
 impl Previous {
-    /// Call this before the folder begins the new backup.
+    /// Call this before the folder begins the new backup. `is_known` says whether the project still
+    /// has data of a name.
     pub(super) fn new(
         manifest: Manifest,
         folder: &BackupFolder,
         file: &Project,
-        content: &Content,
+        is_known: &dyn Fn(&str) -> bool,
     ) -> Self {
-        let copy = |name: String, archive: &Archive, targets: &[String]| SavedCopy {
-            name,
-            path: folder.path_of(archive),
-            bytes: archive.bytes,
-            targets: targets.to_vec(),
-        };
         let mut data = Vec::new();
-        if manifest.is_folder_data {
-            data.push(copy(file.directory.display().to_string(), &manifest.files, &[]));
+        let files = ArchivedCopy::whole(folder.path_of(&manifest.files), !manifest.is_folder_data);
+        let mut project_folder = Some((file.directory.display().to_string(), files));
+        if let Some((name, copy)) = project_folder.take_if(|_| manifest.is_folder_data) {
+            data.push(SavedCopy { name, copy, targets: Vec::new() });
         }
         for saved in manifest.data.iter().filter(|saved| !saved.is_earlier_folder) {
-            let name = if saved.source.is_empty() || content.accounts_for(&saved.archive.name) {
+            let name = if saved.source.is_empty() || is_known(&saved.archive.name) {
                 saved.archive.name.clone()
             } else {
                 file.resolve(&saved.source).display().to_string()
             };
-            data.push(copy(name, &saved.archive, &saved.targets));
+            let copy = ArchivedCopy::whole(folder.path_of(&saved.archive), false);
+            data.push(SavedCopy { name, copy, targets: saved.targets.clone() });
         }
-        Self { manifest, data }
+        Self { manifest, data, folder: project_folder }
+    }
+
+    /// Compares nothing with the archive of the folder, because the new backup keeps it.
+    pub(super) fn ignore_folder(&mut self) {
+        self.folder = None;
+    }
+
+    fn find(&self, name: &str) -> Option<ArchivedCopy> {
+        let data = self.data.iter().map(|saved| (saved.name.as_str(), &saved.copy));
+        let folder = self.folder.iter().map(|(name, copy)| (name.as_str(), copy));
+        ArchivedCopy::find(name, data.chain(folder))
+    }
+
+    /// The excluded paths of which the archive of the folder has files.
+    fn excluded_from_folder<'a>(&self, content: &'a Content) -> impl Iterator<Item = &'a String> {
+        let had_files = |copy: ArchivedCopy| copy.is_in_folder() && copy.has_files();
+        content.excluded.iter().filter(move |name| self.find(name).is_some_and(had_files))
     }
 
     /// Describes the data that only the previous backup has, but that the user has not removed from
@@ -120,7 +113,7 @@ impl Previous {
         content: &Content,
     ) -> Vec<String> {
         let mut problems = Vec::new();
-        for SavedCopy { name, .. } in &self.data {
+        for name in self.data.iter().map(|it| &it.name).chain(self.excluded_from_folder(content)) {
             if content.is_excluded(name) {
                 problems.push(format!("it has {}, which is excluded now", label(name)));
             } else if !content.accounts_for(name)
@@ -140,6 +133,7 @@ impl Previous {
         };
         let dropped = self.data.iter().map(|saved| &saved.name).filter(is_dropped);
         dropped
+            .chain(self.excluded_from_folder(content))
             .map(|name| format!("the backup drops {}, which the previous one had", label(name)))
             .collect()
     }
@@ -154,58 +148,56 @@ impl Previous {
     }
 
     /// Describes the data of the `new` backup that does not descend from that of the previous one.
+    /// `read_files` are the files that the last deploy has read, and the sources of the binds.
     pub(super) fn replaced_data(
         &self,
         new: &Manifest,
         folder: &BackupFolder,
         content: &Content,
         state: &ProjectState,
+        read_files: &[String],
     ) -> Vec<String> {
         let is_redeployed = !self.manifest.cluster_id.is_empty()
             && self.manifest.cluster_id != new.cluster_id
             && !state.is_restored;
-        let change = |saved: &SavedCopy, archive: &Archive, inner: &Path| {
-            let old = summarize(&saved.path, inner)?;
-            let current = summarize(&folder.path_of(archive), inner).unwrap_or_default();
-            match compare(&old, &current) {
-                Comparison::Emptied => Some("is empty now".to_owned()),
-                Comparison::Recreated => Some("has been recreated since".to_owned()),
-                _ if old.files == Files::None => None,
-                _ if !inner.as_os_str().is_empty() => {
-                    let bytes = inner_bytes(&folder.path_of(archive), inner).unwrap_or(0);
-                    shrinkage(inner_bytes(&saved.path, inner)?, bytes)
-                }
-                Comparison::Unknown if is_redeployed => {
-                    Some("was not restored on this new cluster".to_owned())
-                }
-                Comparison::Same | Comparison::Unknown => shrinkage(saved.bytes, archive.bytes),
+        let loss = |old: &ArchivedCopy, new: &ArchivedCopy| match old.compare(new) {
+            Comparison::Lost(change) => Some(change),
+            Comparison::Unknown if is_redeployed => {
+                Some("was not restored on this new cluster".to_owned())
             }
+            Comparison::Same | Comparison::Unknown => None,
         };
+        let whole = |archive: &Archive| ArchivedCopy::whole(folder.path_of(archive), false);
+        let files = ArchivedCopy::whole(folder.path_of(&new.files), !new.is_folder_data);
+        let data = new.data.iter().map(|data| (data.archive.name.as_str(), whole(&data.archive)));
+        let archives = Vec::from_iter(data.chain([(new.folder.as_str(), files)]));
+
+        let claimed = state.groups.iter().flat_map(|group| &group.data);
+        let mut names = BTreeSet::from_iter(claimed.chain(read_files));
+        names.extend(self.data.iter().map(|saved| &saved.name).filter(|name| content.saves(name)));
         let mut problems = Vec::new();
-        for saved in &self.data {
-            let mut archives = new.data.iter().map(|data| &data.archive).chain([&new.files]);
-            if let Some(archive) = archives.find(|archive| archive.name == saved.name) {
-                let mut names = Vec::from_iter(state.groups.iter().flat_map(|group| &group.data));
-                names.retain(|name| **name != saved.name);
-                // One archive also has the binds that are inside its own.
-                for name in [&saved.name].into_iter().chain(names) {
-                    let Ok(inner) = Path::new(name).strip_prefix(&saved.name) else { continue };
-                    if let Some(change) = change(saved, archive, inner) {
-                        problems.push(format!("it has {}, which {change}", label(name)));
-                    }
-                }
-            } else if !content.saves(&saved.name) {
-                let successors = self.successors(saved, new);
-                let is_other = |archive: &&Archive| change(saved, archive, Path::new("")).is_some();
-                if let Some(first) = successors.first()
-                    && successors.iter().all(is_other)
-                {
-                    problems.push(format!(
-                        "it has {}, in whose place {} has started without that data",
-                        label(&saved.name),
-                        label(&first.name)
-                    ));
-                }
+        for name in names.into_iter().filter(|name| !content.leaves_out(name)) {
+            let current = ArchivedCopy::find(name, archives.iter().map(|(it, copy)| (*it, copy)));
+            let Some((old, current)) = self.find(name).zip(current) else { continue };
+            let is_plain_folder = *name == new.folder && current.is_in_folder();
+            if !is_plain_folder && let Some(change) = loss(&old, &current) {
+                let is_missing = current.is_in_folder() && !Path::new(name).exists();
+                let change = if is_missing { "is missing now" } else { &change };
+                problems.push(format!("it has {}, which {change}", label(name)));
+            }
+        }
+        for saved in self.data.iter().filter(|saved| !content.saves(&saved.name)) {
+            let successors = self.successors(saved, new);
+            if let Some(first) = successors.first()
+                && successors.iter().all(|archive| loss(&saved.copy, &whole(archive)).is_some())
+            {
+                problems.push(format!(
+                    "it has {}, in whose place {} has started without that data. If that name is a \
+                     mistake, correct the file and deploy it again: the old data may still exist, \
+                     with changes that a restore would delete",
+                    label(&saved.name),
+                    label(&first.name)
+                ));
             }
         }
         problems
@@ -261,29 +253,6 @@ impl Previous {
             command_line(&format!("{backup}--replace {folder}")),
         ];
         Err(plain(lines.join("\n")))
-    }
-}
-
-enum Comparison {
-    /// The current data descends from the old, or the old has nothing to lose.
-    Same,
-    Emptied,
-    Recreated,
-    /// Neither has an origin.
-    Unknown,
-}
-
-fn compare(old: &Summary, current: &Summary) -> Comparison {
-    if old.files == Files::None {
-        Comparison::Same
-    } else if !old.has_origin_of(current) {
-        Comparison::Recreated
-    } else if current.files < old.files {
-        Comparison::Emptied
-    } else if old.origin.is_empty() {
-        Comparison::Unknown
-    } else {
-        Comparison::Same
     }
 }
 

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use super::content::{Content, saved_service, source_of, targets_of};
+use super::content::{Content, bind_sources, saved_service, source_of, targets_of};
 use super::earlier::{self, EarlierFolder};
 use super::folder::{BackupFolder, absolute};
 use super::images::Images;
-use super::previous::{Previous, unfinished_update};
+use super::previous::{Previous, saved_read_only, unfinished_update};
 use super::{differences, failed, options, require_local, stop, unclaimed, warn};
 use crate::archive::{ArchiveError, Backup, copy_backup};
 use crate::base::escape;
@@ -29,7 +29,7 @@ use crate::cli::export_stream::ExportStream;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::standby::explain_left_out;
 use crate::compose::project::Project;
-use crate::model::engine::project::ProjectState;
+use crate::model::engine::project::{ProjectFiles, ProjectState};
 use crate::model::engine::project_backup::{Manifest, SavedData};
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::swarm::Swarm;
@@ -61,6 +61,7 @@ struct Plan {
     /// The services of the file that are not deployed. The spec of a removed one has no mounts.
     undeployed: Vec<ServiceSpec>,
     content: Content,
+    read_files: Vec<String>,
     /// The manifest without its archives.
     manifest: Manifest,
 }
@@ -87,7 +88,11 @@ pub(in crate::cli::commands::compose) fn run(
         )
     });
     let mut earlier = earlier.unwrap_or_default();
-    let previous = previous.map(|manifest| Previous::new(manifest, &folder, whole_file, content));
+    let is_known = &|name: &str| content.accounts_for(name);
+    let mut previous = previous.map(|it| Previous::new(it, &folder, whole_file, is_known));
+    if earlier.iter().any(|earlier| earlier.is_last) {
+        previous.iter_mut().for_each(Previous::ignore_folder);
+    }
     let update = unfinished_update(&Vec::from_iter(&plan.specs));
     let mut dropped = Vec::new();
     if let Some(previous) = &previous {
@@ -126,7 +131,7 @@ pub(in crate::cli::commands::compose) fn run(
     })?;
     let checked = previous.as_ref().map_or(Ok(()), |previous| {
         previous.keep_targets(&mut manifest);
-        let problems = previous.replaced_data(&manifest, &folder, content, state);
+        let problems = previous.replaced_data(&manifest, &folder, content, state, &plan.read_files);
         previous.refuse(&problems, args, &target, options)
     });
     let size = human_size_3(manifest.archives().map(|it| it.bytes).sum());
@@ -176,9 +181,12 @@ impl Plan {
         if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
             return Err(plain(format!("no backup was written, because of {problem}")));
         }
-        let differences = differences::find(&project, files, &stored, &state, &ctx.client)?;
+        let last_deploy = project_files::fetch(name, &ctx.client)?.unwrap_or_default();
+        let differences = differences::find(&project, files, &stored, &last_deploy, &state);
         unclaimed::add(args, &whole_file, &mut state, ctx)?;
-        let content = Content::new(args, name, &stored, &state, target, ctx)?;
+        let kept = saved_read_only(target, &whole_file, &state);
+        let content = Content::new(args, name, &stored, &state, target, kept, ctx)?;
+        let read_files = read_files(&last_deploy, &whole_file);
         let manifest = Manifest {
             project: name.clone(),
             folder_id: earlier::folder_id(&whole_file.directory, &ctx.client)?,
@@ -196,8 +204,18 @@ impl Plan {
         let undeployed = undeployed
             .filter(|spec| project.services.iter().all(|service| service.spec.name != spec.name))
             .collect();
-        Ok(Self { project, whole_file, state, specs, undeployed, content, manifest })
+        Ok(Self { project, whole_file, state, specs, undeployed, content, read_files, manifest })
     }
+}
+
+/// The present paths of the files that the last deploy has read, and of the file's bind sources.
+fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<String> {
+    let deployed = last_deploy.files.iter().filter(|it| !it.data.is_empty()).map(|it| {
+        let path = Path::new(&it.path);
+        file.directory.join(path.strip_prefix(&last_deploy.directory).unwrap_or(path))
+    });
+    let binds = bind_sources(file).map(|source| file.resolve(source));
+    deployed.chain(binds).map(|path| path.display().to_string()).collect()
 }
 
 /// The number of a group that has no data yet.
