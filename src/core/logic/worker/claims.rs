@@ -88,7 +88,7 @@ fn mounts(task: &Task, name: &str) -> bool {
 }
 
 /// The first task of a slot has no mount for a `VOLUME` of its image: the host adds it.
-fn keeps_image_path_in(task: &Task, name: &str) -> bool {
+pub(super) fn keeps_image_path_in(task: &Task, name: &str) -> bool {
     task.keeps_image_volumes()
         && parse_volume_name(name, task.service_name.as_str()).is_some_and(|it| it.1 == task.slot)
 }

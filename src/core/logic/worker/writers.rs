@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use super::claims::keeps_image_path_in;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::collections::BTreeMap;
 use crate::base::id::TaskId;
@@ -32,7 +33,7 @@ impl StoppingWriters {
             // After a power cut, a stale record would start its task beside the successor.
             let may_write =
                 (is_running && should_stop) || awaits_cleanup || state.has_stale_record();
-            may_write && state.is_writer()
+            may_write && (state.is_writer() || state.task.keeps_image_volumes())
         });
         Self(stopping.map(|it| (Arc::clone(&it.task), it.desired() == Desired::Removed)).collect())
     }
@@ -41,7 +42,10 @@ impl StoppingWriters {
     pub(super) fn blocks(&self, task: &Task) -> bool {
         self.0.iter().any(|(old, removed)| {
             let precedes = *removed || (old.service, old.slot) == (task.service, task.slot);
-            precedes && (writes_same_volume(task, old) || writes_same_bind(task, old))
+            precedes
+                && (writes_same_volume(task, old)
+                    || writes_same_bind(task, old)
+                    || writes_same_image_path(task, old))
         })
     }
 }
@@ -81,6 +85,16 @@ fn writes_same_volume(new: &Task, old: &Task) -> bool {
         let name = mount.name_for(new);
         named_mounts(&old.spec).any(|other| other.is_writable() && other.name_for(old) == name)
     })
+}
+
+/// The first task of a service has no mount for a `VOLUME` of its image: the host adds it. A recreated
+/// service gets the same volume.
+fn writes_same_image_path(new: &Task, old: &Task) -> bool {
+    let is_recreated = new.service != old.service
+        && (&new.service_name, new.slot) == (&old.service_name, old.slot)
+        && new.keeps_image_volumes()
+        && old.keeps_image_volumes();
+    is_recreated || named_mounts(&new.spec).any(|it| keeps_image_path_in(old, &it.name_for(new)))
 }
 
 fn writes_same_bind(new: &Task, old: &Task) -> bool {

@@ -39,6 +39,8 @@ pub(super) struct Group {
     promotions: BTreeMap<u64, Phase>,
     /// The maximum age when a failover last began.
     max_age: Span,
+    /// When the user last lowered the maximum age of a standby.
+    max_age_lowered_at: Option<Time>,
     /// The files that a restore leads to, by its current step.
     restores: BTreeMap<u64, Files>,
 }
@@ -142,7 +144,9 @@ impl World {
 
     pub(super) fn invariant_a_current_copy_is_young(&self) {
         for record in self.reference.store.standbys() {
-            let is_current = record.state() == StandbyState::Current;
+            let lowered_at = self.standbys.groups[group_of(&record.name)].max_age_lowered_at;
+            let is_current = record.state() == StandbyState::Current
+                && lowered_at.is_none_or(|it| self.now.since(it) > DETECTION_DELAY);
             let Some((age, added)) = self.age_of_copy(&record).filter(|_| is_current) else {
                 continue;
             };
@@ -178,6 +182,9 @@ impl World {
                 });
             }
             let group = &mut self.standbys.groups[group_of(&new.name)];
+            if new.settings.max_age() < old.settings.max_age() {
+                group.max_age_lowered_at = Some(self.now);
+            }
             match (old.phase, new.phase) {
                 _ if old.step == new.step => {
                     let change = (old.copied.freshness, new.copied.freshness);
