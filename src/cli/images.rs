@@ -174,6 +174,13 @@ pub(crate) fn inspect(node: &Client, image: &str) -> Option<ImageInspect> {
     node.get_within(&format!("/images/{}/json", encode(image)), NODE_TIMEOUT_SECS).ok()
 }
 
+/// Whether a node has built or loaded an image under this image's tag. A pulled image that a restore
+/// has loaded has no tag, and still follows its registry.
+pub(crate) fn has_loaded_tag<'a>(mut nodes: impl Iterator<Item = &'a Client>, image: &str) -> bool {
+    let is_loaded = |it: ImageInspect| it.repo_digests.is_empty() || it.metadata.is_copy_of_loaded;
+    nodes.any(|node| inspect(node, strip_digest(image)).is_some_and(is_loaded))
+}
+
 /// Moves this node's tag to `pinned`, if it has pulled another image under the tag. Creation times
 /// need not order the two, so a later command could go back to the other one.
 pub(crate) fn move_own_tag(ctx: &Context, pinned: &str) -> Result<(), CliError> {

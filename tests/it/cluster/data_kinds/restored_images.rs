@@ -145,6 +145,26 @@ fn with_images_a_restore_needs_no_registry() {
 }
 
 #[test]
+fn a_pulled_image_still_follows_its_tag_after_it_was_restored() {
+    let site = Site::new(1);
+    let _registry = Registry::start(site.node());
+    write_file(&site, &format!("image: '{PULLED}'"));
+    push(&site, PI1, 1);
+    site.run("compose up -d");
+    site.run("compose backup --with-images ../backup");
+    site.run("compose down");
+    site.run("image prune --all --force");
+    assert_has(&site.run("compose restore ../backup").err, &["Loading image"]);
+    site.run("compose up -d");
+    site.run("compose backup ../again");
+    let manifest = fs::read_to_string(site.path(PI1, "~/again/manifest.json")).unwrap();
+    assert_has(&manifest, &[r#""Name": "127.0.0.1:5000/web@sha256:"#]);
+    push(&site, PI1, 2);
+    site.run("compose update --monitor 1");
+    assert_version(&site, 2);
+}
+
+#[test]
 fn with_images_keeps_the_digest_of_a_multi_platform_index() {
     let site = Site::new(1);
     let registry = Registry::start(site.node());

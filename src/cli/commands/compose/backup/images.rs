@@ -12,7 +12,7 @@ use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::{CliError, plain};
-use crate::cli::images::{inspect, pull_pinned};
+use crate::cli::images::{has_loaded_tag, inspect, pull_pinned};
 use crate::model::engine::image::{ARCHIVE_SIZE_HEADER, ImageInspect};
 use crate::model::engine::project_backup::SavedService;
 use crate::model::image::reference::Reference;
@@ -97,7 +97,9 @@ impl Images {
                     images.add(image, &found[..1])?;
                 }
             } else if found.iter().any(Holder::is_loaded) {
-                images.add(image, &found)?;
+                let has_tag = has_loaded_tag(nodes.iter().map(|node| &node.client), image);
+                let untagged = reference.without_tag().to_string();
+                images.add(if has_tag { image } else { &untagged }, &found)?;
             } else if with_pulled || look_up(image, ctx)?.is_err_and(|error| error.is_not_found()) {
                 images.add(&reference.without_tag().to_string(), &found)?;
             }

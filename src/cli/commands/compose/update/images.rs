@@ -9,7 +9,7 @@ use crate::cli::deploy::spec::key_of;
 use crate::cli::deploy::spec::{container, image_of};
 use crate::cli::deploy::wait::snapshot::Snapshot;
 use crate::cli::error::{CliError, plain};
-use crate::cli::images::{Lookup, copy_pin, inspect, pin, pull_pinned};
+use crate::cli::images::{Lookup, copy_pin, has_loaded_tag, inspect, pin, pull_pinned};
 use crate::cli::live_view::{self, Mark};
 use crate::cli::parse::value;
 use crate::model::engine::service::{Service, ServiceSpec};
@@ -40,6 +40,10 @@ pub(super) fn exemption(
         let text = all.clone().find_map(|labels| labels.get(&format!("{WATCHTOWER}{key}")));
         text.and_then(|it| value::boolean(it).ok()) == Some(*opt_out)
     };
+    let is_tag_loaded = || {
+        let all = nodes::reachable(client).ok();
+        all.is_none_or(|all| has_loaded_tag(all.iter().map(|node| &node.client), image))
+    };
     if service.spec.update_labels().is_disabled {
         Some("its pull_policy allows no pull")
     } else if OPT_OUTS.iter().any(opts_out) {
@@ -48,7 +52,7 @@ pub(super) fn exemption(
         || !has_tag(strip_digest(image))
     {
         Some("its image is pinned to a digest")
-    } else if found.as_ref().is_some_and(|it| it.repo_digests.is_empty()) {
+    } else if found.as_ref().is_some_and(|it| it.repo_digests.is_empty()) && is_tag_loaded() {
         Some("its image was built or loaded")
     } else if !image.contains('@') {
         Some("it has no digest to roll back to; 'up -d --pull always' records one")
