@@ -8,7 +8,7 @@ use super::{ReturningNode, apply, hold_reason, merge, read, rebuild, resource_ob
 use crate::base::collections::BTreeMap;
 use crate::base::id::{NodeId, ResourceId};
 use crate::base::time::Wall;
-use crate::logic::data::{Catalog, VolumeRecord, is_finished_run};
+use crate::logic::data::{Catalog, Group, VolumeRecord};
 use crate::logic::store::Store;
 use crate::model::address::host_of;
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
@@ -19,6 +19,7 @@ use crate::model::object::{Meta, Object};
 use crate::model::service::Service;
 use crate::model::standby::{Freshness, Phase, RESOURCE_KIND, Standby};
 use crate::model::status::Hold;
+use crate::model::volume::Claim;
 
 /// What responds at a node's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -139,9 +140,13 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
         }
     }
     let stranded = |(name, record): (String, VolumeRecord)| {
-        let claims = record.claims.iter().filter(|it| is_lost(it.node));
-        let mut services = Vec::from_iter(claims.map(|it| it.service.clone()));
-        services.retain(|it| catalog.service(it).is_some_and(|it| !is_finished_run(&catalog, it)));
+        // A claim stays after its service has stopped mounting the data.
+        let is_needed = |claim: &&Claim| {
+            let group = Group::on_node(&catalog, std::slice::from_ref(&name), claim.node);
+            group.services().any(|service| service.spec.name.as_str() == claim.service)
+        };
+        let claims = record.claims.iter().filter(|it| is_lost(it.node)).filter(is_needed);
+        let services = Vec::from_iter(claims.map(|it| it.service.clone()));
         let is_replaced = chosen.iter().any(|it| it.covers(&name) || it.excludes(&name));
         (!is_replaced && !services.is_empty()).then_some(StrandedData { name, services })
     };

@@ -46,6 +46,22 @@ fn take_over(site: &Site, arguments: &str) -> String {
 }
 
 #[test]
+fn a_takeover_does_not_miss_a_bind_that_the_file_no_longer_mounts() {
+    let mut site = Site::new(2);
+    for mounts in ["'./data:/old', 'data:/data'", "'data:/data'"] {
+        site.compose_file(&[format!("db: image: plain, volumes: [{mounts}]")]);
+        site.run("compose up -d");
+        site.put(PI1, "~/app/data/rows", "old");
+    }
+    site.run("volume standby add app_data");
+    site.promote_second();
+    site.lose(PI1);
+    site.manager = PI2;
+    let output = site.run("takeover");
+    assert!(!output.err.contains("no usable standby"), "{output:?}");
+}
+
+#[test]
 fn each_of_two_managers_takes_over_in_turn() {
     let mut site = with_standbys();
     site.promote_second();
