@@ -153,16 +153,19 @@ fn files_that_the_project_reads_are_protected_like_its_data() {
             "./app.conf" => write((file.0, "")),
             _ => fs::remove_file(site.path(PI1, &format!("~/app/{}", file.0))).unwrap(),
         }
-        assert_refused(&site, &[&format!("it has {name}, which")]);
-        write(file);
+        let refusal = assert_refused(&site, &[&format!("it has {name}, which")]);
+        let command = refusal.split('\'').find(|it| it.starts_with("tar ")).expect(&refusal);
+        run_checked(site.node().command("sh").args(["-c", command]).env("FOLDER", site.folder));
+        assert_eq!(fs::read_to_string(site.path(PI1, "~/app").join(file.0)).unwrap(), file.1);
         site.run(BACKUP);
     }
     let refusal = site.fails("compose backup --exclude ./site ../backup");
     assert_has(&refusal, &["./site, which is excluded now"]);
 
-    // A deploy shows that the user no longer wants the file.
+    // A deploy at boot must not make the backup give up the passwords.
     fs::remove_file(site.path(PI1, "~/app/.env")).unwrap();
     site.run("compose up -d");
+    save_as_printed(&site, &assert_refused(&site, &["./.env, which is missing"]), "--replace");
     site.run(BACKUP);
 }
 

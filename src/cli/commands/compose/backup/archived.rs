@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::archive::for_each_file;
 use crate::archive::origin::{Files, Summary};
 use crate::base::units::human_size_3;
+use crate::model::volume::argument;
 
 /// Data counts as lost if its files have shrunk by this factor.
 const SHRINK_FACTOR: u64 = 10;
@@ -59,6 +60,13 @@ impl ArchivedCopy {
 
     pub(super) const fn is_in_folder(&self) -> bool {
         self.is_in_folder
+    }
+
+    /// The command that unpacks a part of the folder's archive, in the project's folder.
+    pub(super) fn extract_command(&self) -> Option<String> {
+        let [archive, inner] = [self.archive.clone(), Path::new(".").join(&self.inner)]
+            .map(|path| argument(&path.to_string_lossy()));
+        self.is_in_folder.then(|| format!("tar -xf {archive} {inner}"))
     }
 
     pub(super) fn has_files(&self) -> bool {

@@ -183,7 +183,10 @@ impl Previous {
             if !is_plain_folder && let Some(change) = loss(&old, &current) {
                 let is_missing = current.is_in_folder() && !Path::new(name).exists();
                 let change = if is_missing { "is missing now" } else { &change };
-                problems.push(format!("it has {}, which {change}", label(name)));
+                let command = old.extract_command().filter(|_| current.is_in_folder());
+                let remedy = command.map(|it| format!(" ('{it}' brings back only that)"));
+                let remedy = remedy.unwrap_or_default();
+                problems.push(format!("it has {}, which {change}{remedy}", label(name)));
             }
         }
         for saved in self.data.iter().filter(|saved| !content.saves(&saved.name)) {
@@ -243,12 +246,13 @@ impl Previous {
         );
         let lines = [
             escape::single_line(&cause).into_owned(),
-            "To return to that backup, run in the project's folder:".to_owned(),
+            "To save the current data too, use another folder:".to_owned(),
+            command_line(&format!("{backup}{}", argument(&other_folder(target).to_string_lossy()))),
+            "To return to that backup, and lose all later changes, run in the project's folder:"
+                .to_owned(),
             command_line(&format!("skep compose -p {project} down")),
             command_line(&format!("skep compose {name}restore {folder}")),
             command_line(&format!("skep compose {up_name}{}up -d", words(&self.manifest.options))),
-            "To save the current data too, use another folder:".to_owned(),
-            command_line(&format!("{backup}{}", argument(&other_folder(target).to_string_lossy()))),
             "If the current data is right, replace that backup for good:".to_owned(),
             command_line(&format!("{backup}--replace {folder}")),
         ];

@@ -209,13 +209,18 @@ impl Plan {
 }
 
 /// The present paths of the files that the last deploy has read, and of the file's bind sources.
+/// `.env` always counts, because a deploy succeeds without it.
 fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<String> {
     let deployed = last_deploy.files.iter().filter(|it| !it.data.is_empty()).map(|it| {
         let path = Path::new(&it.path);
         file.directory.join(path.strip_prefix(&last_deploy.directory).unwrap_or(path))
     });
     let binds = bind_sources(file).map(|source| file.resolve(source));
-    deployed.chain(binds).map(|path| path.display().to_string()).collect()
+    deployed
+        .chain(binds)
+        .chain([file.directory.join(".env")])
+        .map(|path| path.display().to_string())
+        .collect()
 }
 
 /// The number of a group that has no data yet.
