@@ -75,14 +75,24 @@ pub(crate) fn export_path(names: &[String]) -> String {
     )
 }
 
+/// Adds the name of the node to its refusal, because a command may ask several nodes.
+fn from_node(host: &str, error: CliError) -> CliError {
+    match error {
+        CliError::Daemon { status, code, message } => {
+            CliError::Daemon { status, code, message: format!("node {host}: {message}") }
+        }
+        error => error,
+    }
+}
+
 /// The estimated size of each of those archives.
 pub(crate) fn archive_sizes(
     node: &Client,
     host: &str,
     names: &[String],
 ) -> Result<Vec<u64>, CliError> {
-    let response =
-        node.stream("GET", &(export_path(names) + "&onlySizes=true&noPause=true"), Payload::None)?;
+    let path = export_path(names) + "&onlySizes=true&noPause=true";
+    let response = node.stream("GET", &path, Payload::None).map_err(|it| from_node(host, it))?;
     let sizes = response.headers.get(EXPORT_SIZES_HEADER).and_then(|it| it.to_str().ok());
     let sizes =
         sizes.ok_or_else(|| plain(format!("{host} runs an older release: upgrade skep there")))?;
@@ -97,14 +107,8 @@ pub(crate) fn check_space(
 ) -> Result<Vec<DataStatus>, CliError> {
     let (mut statuses, mut totals) = (Vec::new(), BTreeMap::<u64, u64>::new());
     for (name, bytes) in needs {
-        let status: DataStatus = node
-            .get(&format!("/skep/data?name={}&size=true", encode(name)))
-            .map_err(|error| match error {
-            CliError::Daemon { message, .. } => {
-                plain(format!("{host} cannot take {name}: {message}"))
-            }
-            error => error,
-        })?;
+        let path = format!("/skep/data?name={}&size=true", encode(name));
+        let status: DataStatus = node.get(&path).map_err(|it| from_node(host, it))?;
         if let Some(FreeSpace { device, bytes: free }) = status.free_space {
             let total = totals.entry(device).or_default();
             *total = total.saturating_add(*bytes);

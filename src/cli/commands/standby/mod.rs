@@ -389,9 +389,8 @@ pub(super) fn normalize(name: &str) -> String {
 
 fn standby_row(standby: &Standby) -> Row {
     let (settings, round) = (&standby.settings, standby.last_round.as_ref());
-    // A copy is current again only once its destination has passed the check.
-    let is_repaired =
-        standby.state == StandbyState::Current && standby.error_kind() == FailureKind::Destination;
+    // The failure is over once the rounds and the checks after them succeed again.
+    let is_repaired = standby.state == StandbyState::Current && standby.can_copy;
     let failure = (!standby.error.is_empty() && !is_repaired)
         .then(|| format!("the last promotion or restore failed: {}", standby.error));
     let problems = [standby.problem.clone()].into_iter().filter(|it| !it.is_empty()).chain(failure);

@@ -340,6 +340,10 @@ impl Tracker {
         let operation = self.job.remove(0);
         match operation.action {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
+                // The rounds have failed for the same reason, and need not wait for their delay.
+                if result.is_ok() && self.health.disk_error().is_some() {
+                    self.rounds.due = now;
+                }
                 self.health.set_disk_error(now, result.clone().err());
             }
             // The update precedes the abort, so that no user or new leader sees the copy as current.

@@ -309,6 +309,10 @@ impl Volumes {
 
     fn check_disk(&self, name: &str) -> Result<(), PassError> {
         if self.has_lost(name) {
+            // The error for a disk that is not mounted has the remedy.
+            if is_bind(name) {
+                locate(name)?;
+            }
             return Err(PassError::Failed(format!("{} is missing", describe(name))));
         }
         check_writable(&self.location(name))
