@@ -116,7 +116,7 @@ step_restore() {
 # Runs the commands with which a refused backup says how to return to the previous one.
 follow_refusal() {
   local commands
-  mapfile -t commands < <(grep -m 3 '^  skep compose ' <<<"$output")
+  mapfile -t commands < <(grep -A 3 '^To return to that backup' <<<"$output" | tail -n 3)
   [[ ${commands[1]:-} = *' restore '* ]] || die "the refusal names no restore: $output"
   chore "${commands[0]}"
   chore "echo y | ${commands[1]}"

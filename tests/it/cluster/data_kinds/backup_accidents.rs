@@ -155,7 +155,10 @@ fn files_that_the_project_reads_are_protected_like_its_data() {
         }
         let refusal = assert_refused(&site, &[&format!("it has {name}, which")]);
         let command = refusal.split('\'').find(|it| it.starts_with("tar ")).expect(&refusal);
-        run_checked(site.node().command("sh").args(["-c", command]).env("FOLDER", site.folder));
+        // Only skep sees the node's disk at the home directory.
+        let command =
+            command.replace(&site.expand("~/"), &site.path(PI1, "~/").display().to_string());
+        run_checked(Command::new("sh").args(["-c", &command]).current_dir(site.path(PI1, "~/app")));
         assert_eq!(fs::read_to_string(site.path(PI1, "~/app").join(file.0)).unwrap(), file.1);
         site.run(BACKUP);
     }
