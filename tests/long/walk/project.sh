@@ -13,7 +13,7 @@ padding_kib=0
 add_standby='skep compose standby add --interval 5s --start-alone-after 15s'
 
 # What the checks expect. `home` is the board on which the user types, and `holder` has the data.
-state=running serving=1 edit=0 edited_at=0 home=1 holder=1
+state=running serving=1 edit=0 edit_count=0 edited_at=0 home=1 holder=1
 # The newest version in the registry, and whether it is broken.
 published=0 is_published_broken=false
 # The boards that have the user's folder.

@@ -44,7 +44,9 @@ step_start() {
 }
 
 step_edit() {
-  edit=$((edit + 1)) edited_at=$EPOCHSECONDS
+  # A restore returns to an earlier edit, whose successor the other folder may still have.
+  edit_count=$((edit_count + 1))
+  edit=$edit_count edited_at=$EPOCHSECONDS
   write_files
   step_up
 }
