@@ -340,11 +340,7 @@ impl Tracker {
         let operation = self.job.remove(0);
         match operation.action {
             Action::OnHolder(NodeAction::CheckDisk) if is_refused || result.is_ok() => {
-                // The rounds have failed for the same reason, and need not wait for their delay.
-                if result.is_ok() && self.health.disk_error().is_some() {
-                    self.rounds.due = now;
-                }
-                self.health.set_disk_error(now, result.clone().err());
+                self.record_disk_check(now, result.clone().err());
             }
             // The update precedes the abort, so that no user or new leader sees the copy as current.
             Action::OnStandby(NodeAction::CheckCopy) if is_refused && self.rounds.distrust() => {
@@ -396,6 +392,14 @@ impl Tracker {
             (_, Ok(_)) => {}
             (_, Err(error)) => self.handle_failure(refuser, kind, error, cx),
         }
+    }
+
+    fn record_disk_check(&mut self, now: Time, error: Option<String>) {
+        // The rounds have failed for the same reason, and need not wait for their delay.
+        if error.is_none() && self.health.disk_error().is_some() {
+            self.rounds.due = now;
+        }
+        self.health.set_disk_error(now, error);
     }
 
     /// Ends the job of a phase other than `Copying`. `refuser` has refused its operation.
