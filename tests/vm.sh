@@ -175,7 +175,7 @@ boot() {
     -blockdev driver=raw,file=data-file,node-name=data \
     -blockdev driver=file,filename="$work/writes.log",node-name=log \
     -blockdev driver=blklogwrites,file=data,log=log,node-name=disk \
-    -device virtio-blk-pci,drive=disk,write-cache=on,discard=off,write-zeroes=off \
+    -device virtio-blk-pci,drive=disk,write-cache=on,discard=off,write-zeroes=off,request-merging=off \
     -drive if=virtio,format=raw,readonly=on,file="$work/expect.raw" \
     -nic user,restrict=on,model=virtio-net-pci -object rng-random,id=rng,filename=/dev/urandom \
     -device virtio-rng-pci,rng=rng >"$work/qemu.txt" 2>&1 &
