@@ -100,7 +100,7 @@ const EXCEPTION_PLANS: &[&str] = &[
     // The only task of a service is still stopping when the route tables are compared.
     "swarm_quorum_loss SEED=6900390",
     // A standby fails over from a read-only disk.
-    "swarm_standbys SEED=32",
+    "swarm_standbys SEED=20",
     // A move's target restarts before it reports the copy that replaced the files at a bind's path.
     "swarm_standbys SEED=6902775 FAULTS=1,2,3,5",
     // A move's target loses its disk before the source's copy is set aside.
