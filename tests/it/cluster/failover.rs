@@ -9,9 +9,12 @@ use crate::budgets::{rounds, time_budget};
 use crate::crash_recovery::power_cut;
 use crate::node::Node;
 
-/// The IDs of all tasks, including those that have ended.
+/// The IDs of all tasks, including those that have ended. A replacement that a returning task has
+/// made unnecessary is left out, because it disappears as soon as it has stopped.
 fn task_ids(manager: &Node) -> BTreeSet<String> {
-    manager.ok(&["service", "ps", "-q", "web"]).lines().map(str::to_owned).collect()
+    let tasks = manager.ok(&["service", "ps", "--format", "{{.ID}} {{.DesiredState}}", "web"]);
+    let tasks = tasks.lines().filter_map(|line| line.split_once(' '));
+    tasks.filter(|(_, desired)| *desired != "Remove").map(|(id, _)| id.to_owned()).collect()
 }
 
 fn hostname(node: &Node) -> String {
