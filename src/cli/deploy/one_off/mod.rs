@@ -97,7 +97,7 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
     match attach::follow(&request, Hangup::Forward, ctx) {
         Err(CliError::Detached) => Ok(()),
         // These can mean a broken connection. With `--rm`, the leader removes the container later.
-        Err(CliError::Status(status @ (126 | 255))) if !has_exited_with(ctx, service, status) => {
+        Err(CliError::Status(status @ (126 | 255))) if !await_exit(ctx, service, Some(status)) => {
             let text = format!(
                 "the connection to container {0:.12} broke, and it may still run: see 'skep wait {0:.12}'",
                 request.container
@@ -114,18 +114,35 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
             report(remove(ctx, service));
             result
         }
+        // The next command must find the container's ports and data free.
+        result @ (Ok(()) | Err(CliError::Status(_))) => {
+            await_exit(ctx, service, None);
+            result
+        }
         result => result,
     }
 }
 
-/// Waits a moment for the managers to learn of the exit.
-fn has_exited_with(ctx: &Context, service: &Service, status: u8) -> bool {
+/// Waits a moment for the managers to learn of an exit, with this `status` if one is given.
+/// Returns whether they have.
+fn await_exit(ctx: &Context, service: &Service, status: Option<u8>) -> bool {
+    let is_awaited = |task: &Task| {
+        task.exit_code().is_some_and(|code| status.is_none_or(|expected| code == expected))
+    };
     let start = Instant::now();
     while start.elapsed() < EXIT_REPORT_TIMEOUT {
-        let tasks: Vec<Task> =
-            cluster::list(&ctx.client, "/tasks", project_of(service)).unwrap_or_default();
-        if tasks.iter().any(|it| it.service_id == service.id && it.exit_code() == Some(status)) {
-            return true;
+        match cluster::list::<Task>(&ctx.client, "/tasks", project_of(service)) {
+            Ok(mut tasks) => {
+                tasks.retain(|task| task.service_id == service.id);
+                if tasks.iter().any(is_awaited) {
+                    return true;
+                } else if tasks.is_empty() {
+                    return false;
+                }
+            }
+            // The client already has the container's status, so it does not wait for a leader.
+            Err(_) if status.is_none() => return false,
+            Err(_) => {}
         }
         std::thread::sleep(POLL_INTERVAL_MIN);
     }

@@ -70,6 +70,7 @@ impl Manager {
         if self.leader.in_flight.attach_retry(request) {
             return;
         }
+        self.log_exits(now);
         match self.execute(Request { id: request, now }, command, out) {
             Ok(None) => {}
             Ok(Some(reply)) => out.push(Output::Reply { request, reply: Ok(reply) }),

@@ -85,6 +85,11 @@ impl Reports {
         self.pending.values().filter(|pending| !pending.proposed).map(|pending| pending.due).min()
     }
 
+    fn has_unlogged_exit(&self) -> bool {
+        let unlogged = self.pending.values().filter(|pending| !pending.proposed);
+        unlogged.flat_map(|pending| &pending.status).any(|status| status.state.is_terminal())
+    }
+
     /// Drops the reports that these effects have committed.
     pub(super) fn on_commit(&mut self, effects: &[Effect]) {
         for effect in effects {
@@ -235,6 +240,14 @@ impl Manager {
         pending.due = pending.due.min(due);
         pending.proposed = false;
         Some(pending)
+    }
+
+    /// Logs the buffered exits and reconciles their services. A client sees an exit at once, so its
+    /// next command must find the task's ports and data free.
+    pub(super) fn log_exits(&mut self, now: Now) {
+        if self.leader.reports.has_unlogged_exit() && self.flush_reports(now, true) {
+            self.reconcile_services(now);
+        }
     }
 
     /// Logs the due reports, together with all others except early states. With `piggyback`, flushes

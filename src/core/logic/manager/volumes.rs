@@ -60,8 +60,6 @@ impl Manager {
         request: Request,
         command: &ClaimCommand,
     ) -> CommandOutcome {
-        // The deploy has seen the exits that are not yet in the log.
-        self.flush_reports(request.now, true);
         self.require_level(volume_copy::LEVEL)?;
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);

@@ -2,12 +2,13 @@
 
 use super::volume_moves::Swarm;
 use crate::base::id::TaskId;
+use crate::logic::fixture;
 use crate::logic::manager::io::{Command, Input, Report};
 use crate::logic::orchestrator::status;
 use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE, mark_recreated};
 use crate::model::container::{ContainerStanding, LEVEL, ReplicaCommand};
 use crate::model::node::Availability;
-use crate::model::service::{Mode, RestartCondition};
+use crate::model::service::{Mode, PublishMode, RestartCondition};
 use crate::model::task::{Task, TaskState, TaskStatus};
 
 impl Swarm {
@@ -134,4 +135,19 @@ fn one_of_several_replicas_stays_stopped_until_it_is_started() {
             }
         }
     }
+}
+
+#[test]
+fn a_command_sees_an_exit_that_is_not_yet_in_the_log() {
+    let ports = vec![fixture::port(8080, PublishMode::Ingress)];
+    let mut swarm = Swarm::with_project(LEVEL, ONE, RestartCondition::None);
+    swarm.0.update_service("web", |spec| spec.endpoint.ports.clone_from(&ports));
+    let task = swarm.settle_containers().remove(0);
+    let mut spec = fixture::spec("other", "image", 1);
+    spec.endpoint.ports = ports;
+    let create = || Command::CreateService { spec: Box::new(spec.clone().validate().unwrap()) };
+    assert!(swarm.execute(create()).unwrap_err().contains("already in use"));
+
+    swarm.report_task(&task, TaskState::Complete);
+    swarm.execute(create()).unwrap();
 }
