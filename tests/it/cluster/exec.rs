@@ -204,9 +204,8 @@ fn a_terminal_of_a_container_on_another_node() {
         tcsetwinsize(&terminal.master, size).expect("size");
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            terminal.send_keys("busybox stty size; echo told\r");
-            // The terminal echoes the input before the command output.
-            terminal.wait_for("told\r\n");
+            // The quotes keep the terminal's echo of the input from matching.
+            terminal.send_keys("busybox stty size; echo t''old\r");
             if terminal.wait_for("told\r\n").contains("40 111") {
                 break;
             }
