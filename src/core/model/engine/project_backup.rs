@@ -61,6 +61,9 @@ engine! {
             folder_id: String = "FolderID",
             /// How the saved files differ from what was deployed. A restore prints these sentences.
             differences: Vec<String>,
+            /// The read-only binds in the archive of the folder, relative to the folder. Release
+            /// 0.9.0 wrote none.
+            configuration: Vec<String>,
         }
     }
 
@@ -219,6 +222,7 @@ mod tests {
             cluster_id: "cluster".into(),
             folder_id: "node:12".into(),
             differences: vec!["an edit".into()],
+            configuration: vec!["site".into()],
             ..sample()
         };
         manifest.data[0].targets = vec!["/data".into()];

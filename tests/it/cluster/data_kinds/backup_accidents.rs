@@ -191,6 +191,23 @@ fn a_read_only_bind_stays_in_the_backup_when_it_grows() {
 }
 
 #[test]
+fn a_read_only_bind_that_the_user_has_removed_is_named_once() {
+    let site = Site::new(1);
+    site.put(PI1, "~/app/site/photo", "a photo");
+    site.put(PI1, "~/app/theme/style", "a style");
+    site.compose_file(&["web: image: plain, volumes: ['./site:/site:ro', './theme:/theme:ro']"]);
+    site.run("compose up -d");
+    site.run(BACKUP);
+    site.compose_file(&["web: image: plain"]);
+    site.run("compose up -d");
+    fs::remove_dir_all(site.path(PI1, "~/app/site")).unwrap();
+    let warnings = site.run(BACKUP).err;
+    assert_has(&warnings, &["the backup drops ./site"]);
+    assert!(!warnings.contains("theme"), "the folder still has it: {warnings}");
+    assert!(!site.run(BACKUP).err.contains("drops"));
+}
+
+#[test]
 fn a_small_database_that_is_deleted_does_not_replace_the_backup() {
     let site = site_with_existing_data(&"row\n".repeat(5_000));
     site.put(PI1, "~/app/data/log", "a line");

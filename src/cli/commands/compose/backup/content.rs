@@ -183,6 +183,13 @@ impl Content {
         self.excluded.iter().any(|excluded| contains(excluded, name))
     }
 
+    /// The binds whose originals are in the archive of `folder`, relative to it.
+    pub(super) fn configuration_in(&self, folder: &str) -> Vec<String> {
+        let paths = self.configuration.iter().map(Path::new);
+        let inner = paths.filter_map(|path| path.strip_prefix(folder).ok());
+        inner.map(|path| path.display().to_string()).collect()
+    }
+
     fn is_configuration(&self, name: &str) -> bool {
         self.configuration.iter().any(|it| contains(it, name))
     }

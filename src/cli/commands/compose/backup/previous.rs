@@ -132,9 +132,21 @@ impl Previous {
             !content.saves(name) && (content.is_excluded(name) || !is_in_folder(name, file))
         };
         let dropped = self.data.iter().map(|saved| &saved.name).filter(is_dropped);
+        let removed = self.removed_configuration(file, content);
         dropped
             .chain(self.excluded_from_folder(content))
+            .chain(&removed)
             .map(|name| format!("the backup drops {}, which the previous one had", label(name)))
+            .collect()
+    }
+
+    /// The read-only binds that had files in the archive of the folder, and are gone from it.
+    fn removed_configuration(&self, file: &Project, content: &Content) -> Vec<String> {
+        let paths = self.manifest.configuration.iter().map(|inner| file.directory.join(inner));
+        let names = paths.map(|path| path.display().to_string());
+        names
+            .filter(|name| !content.accounts_for(name) && !is_in_folder(name, file))
+            .filter(|name| self.find(name).is_some_and(|copy| copy.has_files()))
             .collect()
     }
 

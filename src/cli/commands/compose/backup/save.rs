@@ -191,6 +191,7 @@ impl Plan {
             project: name.clone(),
             folder_id: earlier::folder_id(&whole_file.directory, &ctx.client)?,
             created: jiff::Timestamp::now().strftime("%FT%TZ").to_string(),
+            configuration: content.configuration_in(&stored.directory),
             folder: stored.directory,
             services: specs.iter().map(saved_service).collect(),
             is_folder_data: content.is_folder_data,
